@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use quorate_keyspace::command::{self, Flags, Handler, ScriptPolicy, introspect, resolve, table};
+use quorate_keyspace::command::{self, Flags, Handler, introspect, resolve, table};
 
 use crate::transcript::check;
 
@@ -29,10 +29,6 @@ fn every_record_is_consistent() {
         assert_eq!(command.flags.contains(Flags::WRITE), is_write, "{name}");
         assert!(!(writes && command.keys.is_empty()) || whole, "{name} writes which keys?");
         assert!(!(command.flags.contains(Flags::READONLY) && writes) || eval, "{name}");
-        // Redis lets scripts query the subscribers of its node. Here each replica would see different ones.
-        let is_of_node = name.starts_with("pubsub|");
-        let is_refused = command.script == ScriptPolicy::Refused;
-        assert_eq!(command.flags.contains(Flags::NOSCRIPT), is_refused && !is_of_node, "{name}");
         if matches!(command.handler, Handler::Container) {
             assert!(!command.subcommands.is_empty(), "{name}");
         }

@@ -12,11 +12,11 @@ mod geo;
 mod hashes;
 mod hyperloglog;
 mod internal;
-pub(crate) mod job_queues;
+mod job_queues;
 mod keys;
 mod lists;
-pub(crate) mod member_ttl;
-pub(crate) mod monitoring;
+mod member_ttl;
+mod monitoring;
 mod pubsub;
 mod replication;
 mod scripting;
@@ -29,12 +29,8 @@ mod streams;
 mod strings;
 mod transactions;
 
-use quorate_data::level::OLDEST;
-
-use super::{
-    Argument, ArgumentFlags, BeginSearch, Categories, Command, FindKeys, Flags, Group, Handler, KeyFlags,
-    KeySpec, ScriptPolicy,
-};
+use super::spec::family::*;
+use super::spec::*;
 
 /// All commands that clients may call, by group.
 pub fn all() -> impl Iterator<Item = &'static Command> {
@@ -44,61 +40,41 @@ pub fn all() -> impl Iterator<Item = &'static Command> {
 /// The commands that only Quorate itself writes to the log or reads with. Their names start with a NUL, so that they cannot collide with a
 /// client command.
 pub fn internal() -> impl Iterator<Item = &'static Command> {
-    internal::INTERNAL.iter()
+    internal::COMMANDS.iter()
 }
 
 /// The commands that only sessions know. They are not in the table that scripts and the log see.
 pub fn session_only() -> impl Iterator<Item = &'static Command> {
-    sentinel::SENTINEL.iter().chain(replication::REPLICATION)
+    sentinel::COMMANDS.iter().chain(replication::COMMANDS)
 }
 
 static GROUPS: &[&[Command]] = &[
-    strings::STRINGS,
-    bitmaps::BITMAPS,
-    hyperloglog::HYPERLOGLOG,
-    lists::LISTS,
-    sets::SETS,
-    hashes::HASHES,
-    sorted_sets::SORTED_SETS,
-    geo::GEO,
-    streams::STREAMS,
-    keys::KEYS,
-    job_queues::QUEUES,
-    sort::SORT,
-    scripting::SCRIPTING,
-    transactions::TRANSACTIONS,
-    pubsub::PUBSUB,
-    connection::CONNECTION,
-    server::SERVER,
-    monitoring::MONITORING,
-    acl::ACL,
-    debug::DEBUG,
-    cluster::CLUSTER,
+    strings::COMMANDS,
+    bitmaps::COMMANDS,
+    hyperloglog::COMMANDS,
+    lists::COMMANDS,
+    sets::COMMANDS,
+    hashes::COMMANDS,
+    sorted_sets::COMMANDS,
+    geo::COMMANDS,
+    streams::COMMANDS,
+    keys::COMMANDS,
+    job_queues::COMMANDS,
+    sort::COMMANDS,
+    scripting::COMMANDS,
+    transactions::COMMANDS,
+    pubsub::COMMANDS,
+    connection::COMMANDS,
+    server::COMMANDS,
+    monitoring::COMMANDS,
+    acl::COMMANDS,
+    debug::COMMANDS,
+    cluster::COMMANDS,
     member_ttl::OF_HASHES,
     member_ttl::OF_SETS,
     member_ttl::OF_SORTED_SETS,
     member_ttl::WITH_VALUES,
 ];
-
-/// The default values of a command record.
-const BASE: Command = Command {
-    name: "",
-    level: OLDEST,
-    arity: 0,
-    flags: Flags::empty(),
-    blocks: None,
-    keys: &[],
-    categories: Categories::empty(),
-    since: "1.0.0",
-    complexity: "O(1)",
-    summary: "",
-    group: Group::Generic,
-    tips: &[],
-    arguments: &[],
-    subcommands: &[],
-    script: ScriptPolicy::Allowed,
-    handler: Handler::Session,
-};
 
 macro_rules! flags {
     ($($flag:ident)*) => { $crate::command::Flags::empty()$(.union($crate::command::Flags::$flag))* };

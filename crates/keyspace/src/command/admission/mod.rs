@@ -24,7 +24,7 @@ use super::permissions::Denied;
 use super::{job_queues, node_queries};
 use crate::command::context::check_blocking_size;
 use crate::command::lookup::resolve_at;
-use crate::command::{Categories, Command, Flags, Handler, ScriptPolicy};
+use crate::command::{Categories, Command, Flags, Handler};
 
 pub use self::{
     applying::HIDES_INTERNAL_SETTING,
@@ -224,7 +224,7 @@ fn check_blocking_read(
 
 fn check_in_script(caller: &impl Caller, command: &Command) -> Result<(), CommandError> {
     let is_answered = caller.level().scripts_may_call_info && node_queries::is_supported(command);
-    let is_forbidden = command.script == ScriptPolicy::Refused || command.flags.contains(Flags::NOSCRIPT);
+    let is_forbidden = command.flags.contains(Flags::NOSCRIPT);
     let is_excepted = || is_debug(command) && caller.may_debug(Route::Script);
     let may_run = is_answered || runs_in_apply(command) && (!is_forbidden || is_excepted());
     if may_run { Ok(()) } else { Err(NOT_FROM_SCRIPTS) }

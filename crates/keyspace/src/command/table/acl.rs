@@ -1,7 +1,9 @@
 //! Access control.
 
-use super::{BASE, arg, flags, one_of, token};
-use crate::command::{Command, Flags, Group, Handler, ScriptPolicy, acl};
+use super::*;
+use crate::command::acl;
+
+const ACL: Family = Family::new(Group::Server, categories!());
 
 /// The flags of the non-administrative subcommands.
 const OPEN: Flags = flags!(NOSCRIPT LOADING STALE);
@@ -9,134 +11,63 @@ const OPEN: Flags = flags!(NOSCRIPT LOADING STALE);
 /// The flags of the administrative subcommands.
 const ADMIN: Flags = flags!(ADMIN NOSCRIPT LOADING STALE);
 
-/// Defaults for the ACL subcommands.
-const SUBCOMMAND: Command =
-    Command { flags: ADMIN, since: "6.0.0", group: Group::Server, script: ScriptPolicy::Refused, ..BASE };
+pub(super) static COMMANDS: &[Command] = &[container(ACL, "acl", flags!(), ACL_SUBCOMMANDS)
+    .since("6.0.0")
+    .summary("Container for commands about users and what they may do.")];
 
-pub(super) static ACL: &[Command] = &[Command {
-    name: "acl",
-    arity: -2,
-    since: "6.0.0",
-    summary: "Container for commands about users and what they may do.",
-    group: Group::Server,
-    subcommands: &[
-        Command {
-            name: "acl|cat",
-            arity: -2,
-            flags: OPEN,
-            summary: "Lists the categories of commands, or the commands of one.",
-            arguments: &[arg("category", "string").optional()],
-            handler: Handler::Read(acl::cat),
-            ..SUBCOMMAND
-        },
-        Command {
-            name: "acl|deluser",
-            arity: -3,
-            complexity: "O(N) in the number of users",
-            summary: "Deletes users and closes their connections, on every node.",
-            arguments: &[arg("username", "string").multiple()],
-            handler: Handler::Write(acl::deluser),
-            ..SUBCOMMAND
-        },
-        Command {
-            name: "acl|dryrun",
-            arity: -4,
-            since: "7.0.0",
-            summary: "Tells whether a user may do what a command line says, without doing it.",
-            arguments: &[
-                arg("username", "string"),
-                arg("command", "string"),
-                arg("arg", "string").optional().multiple(),
-            ],
-            handler: Handler::Read(acl::dryrun),
-            ..SUBCOMMAND
-        },
-        Command {
-            name: "acl|genpass",
-            arity: -2,
-            flags: OPEN,
-            summary: "Makes a password that nobody can guess.",
-            arguments: &[arg("bits", "integer").optional()],
-            handler: Handler::Session,
-            ..SUBCOMMAND
-        },
-        Command {
-            name: "acl|getuser",
-            arity: 3,
-            complexity: "O(N) in the number of rules of the user",
-            summary: "Tells the rules of a user, part by part.",
-            arguments: &[arg("username", "string")],
-            handler: Handler::Read(acl::getuser),
-            ..SUBCOMMAND
-        },
-        Command {
-            name: "acl|help",
-            arity: 2,
-            flags: flags!(LOADING STALE),
-            summary: "Lists the subcommands.",
-            script: ScriptPolicy::Allowed,
-            handler: Handler::Session,
-            ..SUBCOMMAND
-        },
-        Command {
-            name: "acl|list",
-            arity: 2,
-            complexity: "O(N) in the number of users",
-            summary: "Tells the rules of all users, a line for each.",
-            handler: Handler::Read(acl::list),
-            ..SUBCOMMAND
-        },
-        Command {
-            name: "acl|load",
-            arity: 2,
-            complexity: "O(N) in the number of users",
-            summary: "Fails: users are in the log, not in a file.",
-            handler: Handler::Session,
-            ..SUBCOMMAND
-        },
-        Command {
-            name: "acl|log",
-            arity: -2,
-            complexity: "O(N) in the number of entries told",
-            summary: "Tells what was refused lately on this node.",
-            arguments: &[one_of("operation", &[arg("count", "integer"), token("reset", "RESET")]).optional()],
-            handler: Handler::Session,
-            ..SUBCOMMAND
-        },
-        Command {
-            name: "acl|save",
-            arity: 2,
-            complexity: "O(N) in the number of users",
-            summary: "Fails: users are in the log, not in a file.",
-            handler: Handler::Session,
-            ..SUBCOMMAND
-        },
-        Command {
-            name: "acl|setuser",
-            arity: -3,
-            complexity: "O(N) in the number of rules",
-            summary: "Makes or changes a user, on every node.",
-            arguments: &[arg("username", "string"), arg("rule", "string").optional().multiple()],
-            handler: Handler::Write(acl::setuser),
-            ..SUBCOMMAND
-        },
-        Command {
-            name: "acl|users",
-            arity: 2,
-            complexity: "O(N) in the number of users",
-            summary: "Lists the names of all users.",
-            handler: Handler::Read(acl::users),
-            ..SUBCOMMAND
-        },
-        Command {
-            name: "acl|whoami",
-            arity: 2,
-            flags: OPEN,
-            summary: "Tells the name of the connection's user.",
-            handler: Handler::Session,
-            ..SUBCOMMAND
-        },
-    ],
-    handler: Handler::Container,
-    ..BASE
-}];
+static ACL_SUBCOMMANDS: &[Command] = &[
+    read(ACL, "acl|cat", -2, OPEN, acl::cat)
+        .since("6.0.0")
+        .summary("Lists the categories of commands, or the commands of one.")
+        .arguments(&[arg("category", "string").optional()]),
+    write(ACL, "acl|deluser", -3, ADMIN, acl::deluser)
+        .since("6.0.0")
+        .complexity("O(N) in the number of users")
+        .summary("Deletes users and closes their connections, on every node.")
+        .arguments(&[arg("username", "string").multiple()]),
+    read(ACL, "acl|dryrun", -4, ADMIN, acl::dryrun)
+        .since("7.0.0")
+        .summary("Tells whether a user may do what a command line says, without doing it.")
+        .arguments(&[
+            arg("username", "string"),
+            arg("command", "string"),
+            arg("arg", "string").optional().multiple(),
+        ]),
+    session(ACL, "acl|genpass", -2, OPEN)
+        .since("6.0.0")
+        .summary("Makes a password that nobody can guess.")
+        .arguments(&[arg("bits", "integer").optional()]),
+    read(ACL, "acl|getuser", 3, ADMIN, acl::getuser)
+        .since("6.0.0")
+        .complexity("O(N) in the number of rules of the user")
+        .summary("Tells the rules of a user, part by part.")
+        .arguments(&[arg("username", "string")]),
+    session(ACL, "acl|help", 2, flags!(LOADING STALE)).since("6.0.0").summary("Lists the subcommands."),
+    read(ACL, "acl|list", 2, ADMIN, acl::list)
+        .since("6.0.0")
+        .complexity("O(N) in the number of users")
+        .summary("Tells the rules of all users, a line for each."),
+    session(ACL, "acl|load", 2, ADMIN)
+        .since("6.0.0")
+        .complexity("O(N) in the number of users")
+        .summary("Fails: users are in the log, not in a file."),
+    session(ACL, "acl|log", -2, ADMIN)
+        .since("6.0.0")
+        .complexity("O(N) in the number of entries told")
+        .summary("Tells what was refused lately on this node.")
+        .arguments(&[one_of("operation", &[arg("count", "integer"), token("reset", "RESET")]).optional()]),
+    session(ACL, "acl|save", 2, ADMIN)
+        .since("6.0.0")
+        .complexity("O(N) in the number of users")
+        .summary("Fails: users are in the log, not in a file."),
+    write(ACL, "acl|setuser", -3, ADMIN, acl::setuser)
+        .since("6.0.0")
+        .complexity("O(N) in the number of rules")
+        .summary("Makes or changes a user, on every node.")
+        .arguments(&[arg("username", "string"), arg("rule", "string").optional().multiple()]),
+    read(ACL, "acl|users", 2, ADMIN, acl::users)
+        .since("6.0.0")
+        .complexity("O(N) in the number of users")
+        .summary("Lists the names of all users."),
+    session(ACL, "acl|whoami", 2, OPEN).since("6.0.0").summary("Tells the name of the connection's user."),
+];

@@ -1,37 +1,26 @@
 //! Bitmaps.
 
-use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
-use crate::command::{Argument, ArgumentFlags, Command, Group, Handler, bitmaps};
+use super::*;
+use crate::command::bitmaps;
 
-pub(super) static BITMAPS: &[Command] = &[
-    Command {
-        name: "bitcount",
-        arity: -2,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(BITMAP),
-        since: "2.6.0",
-        complexity: "O(N) in the number of bytes looked at",
-        summary: "Counts the ones among the bits of a string.",
-        group: Group::Bitmap,
-        arguments: &[
+const BITMAP: Family = Family::new(Group::Bitmap, categories!(BITMAP));
+
+pub(super) static COMMANDS: &[Command] = &[
+    read(BITMAP, "bitcount", -2, flags!(READONLY), bitmaps::bitcount)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.6.0")
+        .complexity("O(N) in the number of bytes looked at")
+        .summary("Counts the ones among the bits of a string.")
+        .arguments(&[
             key("key", 0),
             block("range", &[arg("start", "integer"), arg("end", "integer"), UNIT]).optional(),
-        ],
-        handler: Handler::Read(bitmaps::bitcount),
-        ..BASE
-    },
-    Command {
-        name: "bitfield",
-        arity: -2,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE VARIABLE_FLAGS))],
-        categories: categories!(BITMAP),
-        since: "3.2.0",
-        complexity: "O(1) for each step",
-        summary: "Reads and changes integers of any width within a string.",
-        group: Group::Bitmap,
-        arguments: &[
+        ]),
+    write(BITMAP, "bitfield", -2, flags!(WRITE DENYOOM), bitmaps::bitfield)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE VARIABLE_FLAGS))])
+        .since("3.2.0")
+        .complexity("O(1) for each step")
+        .summary("Reads and changes integers of any width within a string.")
+        .arguments(&[
             key("key", 0),
             one_of(
                 "operation",
@@ -61,21 +50,13 @@ pub(super) static BITMAPS: &[Command] = &[
             )
             .optional()
             .multiple(),
-        ],
-        handler: Handler::Write(bitmaps::bitfield),
-        ..BASE
-    },
-    Command {
-        name: "bitfield_ro",
-        arity: -2,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(BITMAP),
-        since: "6.0.0",
-        complexity: "O(1) for each step",
-        summary: "Reads integers of any width within a string.",
-        group: Group::Bitmap,
-        arguments: &[
+        ]),
+    read(BITMAP, "bitfield_ro", -2, flags!(READONLY FAST), bitmaps::bitfield_ro)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("6.0.0")
+        .complexity("O(1) for each step")
+        .summary("Reads integers of any width within a string.")
+        .arguments(&[
             key("key", 0),
             Argument {
                 flags: ArgumentFlags::OPTIONAL
@@ -83,21 +64,13 @@ pub(super) static BITMAPS: &[Command] = &[
                     .union(ArgumentFlags::MULTIPLE_TOKEN),
                 ..block("get-block", &[ENCODING, OFFSET]).after("GET")
             },
-        ],
-        handler: Handler::Read(bitmaps::bitfield_ro),
-        ..BASE
-    },
-    Command {
-        name: "bitop",
-        arity: -4,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(2, 0, 1, key_flags!(OW UPDATE)), range(3, -1, 1, key_flags!(RO ACCESS))],
-        categories: categories!(BITMAP),
-        since: "2.6.0",
-        complexity: "O(N) in the number of bytes of the strings",
-        summary: "Combines the bits of strings and stores the result.",
-        group: Group::Bitmap,
-        arguments: &[
+        ]),
+    write(BITMAP, "bitop", -4, flags!(WRITE DENYOOM), bitmaps::bitop)
+        .keys(&[range(2, 0, 1, key_flags!(OW UPDATE)), range(3, -1, 1, key_flags!(RO ACCESS))])
+        .since("2.6.0")
+        .complexity("O(N) in the number of bytes of the strings")
+        .summary("Combines the bits of strings and stores the result.")
+        .arguments(&[
             one_of(
                 "operation",
                 &[
@@ -113,21 +86,13 @@ pub(super) static BITMAPS: &[Command] = &[
             ),
             key("destkey", 0),
             key("key", 1).multiple(),
-        ],
-        handler: Handler::Write(bitmaps::bitop),
-        ..BASE
-    },
-    Command {
-        name: "bitpos",
-        arity: -3,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(BITMAP),
-        since: "2.8.7",
-        complexity: "O(N) in the number of bytes looked at",
-        summary: "Finds the first one, or the first zero, among the bits of a string.",
-        group: Group::Bitmap,
-        arguments: &[
+        ]),
+    read(BITMAP, "bitpos", -3, flags!(READONLY), bitmaps::bitpos)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.8.7")
+        .complexity("O(N) in the number of bytes looked at")
+        .summary("Finds the first one, or the first zero, among the bits of a string.")
+        .arguments(&[
             key("key", 0),
             arg("bit", "integer"),
             block(
@@ -138,36 +103,17 @@ pub(super) static BITMAPS: &[Command] = &[
                 ],
             )
             .optional(),
-        ],
-        handler: Handler::Read(bitmaps::bitpos),
-        ..BASE
-    },
-    Command {
-        name: "getbit",
-        arity: 3,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(BITMAP),
-        since: "2.2.0",
-        summary: "Returns a bit of a string.",
-        group: Group::Bitmap,
-        arguments: &[key("key", 0), OFFSET],
-        handler: Handler::Read(bitmaps::getbit),
-        ..BASE
-    },
-    Command {
-        name: "setbit",
-        arity: 4,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
-        categories: categories!(BITMAP),
-        since: "2.2.0",
-        summary: "Sets or clears a bit of a string.",
-        group: Group::Bitmap,
-        arguments: &[key("key", 0), OFFSET, arg("value", "integer")],
-        handler: Handler::Write(bitmaps::setbit),
-        ..BASE
-    },
+        ]),
+    read(BITMAP, "getbit", 3, flags!(READONLY FAST), bitmaps::getbit)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.2.0")
+        .summary("Returns a bit of a string.")
+        .arguments(&[key("key", 0), OFFSET]),
+    write(BITMAP, "setbit", 4, flags!(WRITE DENYOOM), bitmaps::setbit)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .since("2.2.0")
+        .summary("Sets or clears a bit of a string.")
+        .arguments(&[key("key", 0), OFFSET, arg("value", "integer")]),
 ];
 
 const ENCODING: Argument = arg("encoding", "string");

@@ -1,7 +1,9 @@
 //! Geospatial commands.
 
-use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
-use crate::command::{Argument, BeginSearch, Command, FindKeys, Group, Handler, KeySpec, geo};
+use super::*;
+use crate::command::geo;
+
+const GEO: Family = Family::new(Group::Geo, categories!(GEO));
 
 const UNIT: Argument =
     one_of("unit", &[token("m", "M"), token("km", "KM"), token("ft", "FT"), token("mi", "MI")]);
@@ -44,84 +46,47 @@ const fn stored_after<const OPTIONS: usize, const DISTANCES: bool>(word: &'stati
     }
 }
 
-pub(super) static GEO: &[Command] = &[
-    Command {
-        name: "geoadd",
-        arity: -5,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
-        categories: categories!(GEO),
-        since: "3.2.0",
-        complexity: "O(log(N)) for each member",
-        summary: "Adds places to a sorted set, or changes where they are.",
-        group: Group::Geo,
-        arguments: &[
+pub(super) static COMMANDS: &[Command] = &[
+    write(GEO, "geoadd", -5, flags!(WRITE DENYOOM), geo::geoadd)
+        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .since("3.2.0")
+        .complexity("O(log(N)) for each member")
+        .summary("Adds places to a sorted set, or changes where they are.")
+        .arguments(&[
             key("key", 0),
             one_of("condition", &[token("nx", "NX"), token("xx", "XX")]).optional(),
             token("change", "CH").optional(),
             block("data", &[arg("longitude", "double"), arg("latitude", "double"), arg("member", "string")])
                 .multiple(),
-        ],
-        handler: Handler::Write(geo::geoadd),
-        ..BASE
-    },
-    Command {
-        name: "geodist",
-        arity: -4,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(GEO),
-        since: "3.2.0",
-        complexity: "O(log(N))",
-        summary: "Tells the distance of two places.",
-        group: Group::Geo,
-        arguments: &[key("key", 0), arg("member1", "string"), arg("member2", "string"), UNIT.optional()],
-        handler: Handler::Read(geo::geodist),
-        ..BASE
-    },
-    Command {
-        name: "geohash",
-        arity: -2,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(GEO),
-        since: "3.2.0",
-        complexity: "O(log(N)) for each member asked for",
-        summary: "Returns the geohashes of places.",
-        group: Group::Geo,
-        arguments: &[key("key", 0), arg("member", "string").optional().multiple()],
-        handler: Handler::Read(geo::geohash),
-        ..BASE
-    },
-    Command {
-        name: "geopos",
-        arity: -2,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(GEO),
-        since: "3.2.0",
-        complexity: "O(log(N)) for each member asked for",
-        summary: "Returns the coordinates of places.",
-        group: Group::Geo,
-        arguments: &[key("key", 0), arg("member", "string").optional().multiple()],
-        handler: Handler::Read(geo::geopos),
-        ..BASE
-    },
-    Command {
-        name: "georadius",
-        arity: -6,
-        flags: flags!(WRITE DENYOOM MOVABLEKEYS),
-        keys: &[
+        ]),
+    read(GEO, "geodist", -4, flags!(READONLY), geo::geodist)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("3.2.0")
+        .complexity("O(log(N))")
+        .summary("Tells the distance of two places.")
+        .arguments(&[key("key", 0), arg("member1", "string"), arg("member2", "string"), UNIT.optional()]),
+    read(GEO, "geohash", -2, flags!(READONLY), geo::geohash)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("3.2.0")
+        .complexity("O(log(N)) for each member asked for")
+        .summary("Returns the geohashes of places.")
+        .arguments(&[key("key", 0), arg("member", "string").optional().multiple()]),
+    read(GEO, "geopos", -2, flags!(READONLY), geo::geopos)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("3.2.0")
+        .complexity("O(log(N)) for each member asked for")
+        .summary("Returns the coordinates of places.")
+        .arguments(&[key("key", 0), arg("member", "string").optional().multiple()]),
+    write(GEO, "georadius", -6, flags!(WRITE DENYOOM MOVABLEKEYS), geo::georadius)
+        .keys(&[
             range(1, 0, 1, key_flags!(RO ACCESS)),
             stored_after::<6, false>("STORE"),
             stored_after::<6, true>("STOREDIST"),
-        ],
-        categories: categories!(GEO),
-        since: "3.2.0",
-        complexity: "O(N+M*log(M)) for N members in the cells around the shape, M of which lie within",
-        summary: "Returns or stores the places within a distance from a point.",
-        group: Group::Geo,
-        arguments: &[
+        ])
+        .since("3.2.0")
+        .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
+        .summary("Returns or stores the places within a distance from a point.")
+        .arguments(&[
             key("key", 0),
             arg("longitude", "double"),
             arg("latitude", "double"),
@@ -133,21 +98,13 @@ pub(super) static GEO: &[Command] = &[
             COUNT,
             ORDER,
             STORE,
-        ],
-        handler: Handler::Write(geo::georadius),
-        ..BASE
-    },
-    Command {
-        name: "georadius_ro",
-        arity: -6,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(GEO),
-        since: "3.2.10",
-        complexity: "O(N+M*log(M)) for N members in the cells around the shape, M of which lie within",
-        summary: "Returns the places within a distance from a point.",
-        group: Group::Geo,
-        arguments: &[
+        ]),
+    read(GEO, "georadius_ro", -6, flags!(READONLY), geo::georadius_ro)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("3.2.10")
+        .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
+        .summary("Returns the places within a distance from a point.")
+        .arguments(&[
             key("key", 0),
             arg("longitude", "double"),
             arg("latitude", "double"),
@@ -158,25 +115,17 @@ pub(super) static GEO: &[Command] = &[
             token("withhash", "WITHHASH").optional(),
             COUNT,
             ORDER,
-        ],
-        handler: Handler::Read(geo::georadius_ro),
-        ..BASE
-    },
-    Command {
-        name: "georadiusbymember",
-        arity: -5,
-        flags: flags!(WRITE DENYOOM MOVABLEKEYS),
-        keys: &[
+        ]),
+    write(GEO, "georadiusbymember", -5, flags!(WRITE DENYOOM MOVABLEKEYS), geo::georadiusbymember)
+        .keys(&[
             range(1, 0, 1, key_flags!(RO ACCESS)),
             stored_after::<5, false>("STORE"),
             stored_after::<5, true>("STOREDIST"),
-        ],
-        categories: categories!(GEO),
-        since: "3.2.0",
-        complexity: "O(N+M*log(M)) for N members in the cells around the shape, M of which lie within",
-        summary: "Returns or stores the places within a distance from a member.",
-        group: Group::Geo,
-        arguments: &[
+        ])
+        .since("3.2.0")
+        .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
+        .summary("Returns or stores the places within a distance from a member.")
+        .arguments(&[
             key("key", 0),
             arg("member", "string"),
             arg("radius", "double"),
@@ -187,21 +136,13 @@ pub(super) static GEO: &[Command] = &[
             COUNT,
             ORDER,
             STORE,
-        ],
-        handler: Handler::Write(geo::georadiusbymember),
-        ..BASE
-    },
-    Command {
-        name: "georadiusbymember_ro",
-        arity: -5,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(GEO),
-        since: "3.2.10",
-        complexity: "O(N+M*log(M)) for N members in the cells around the shape, M of which lie within",
-        summary: "Returns the places within a distance from a member.",
-        group: Group::Geo,
-        arguments: &[
+        ]),
+    read(GEO, "georadiusbymember_ro", -5, flags!(READONLY), geo::georadiusbymember_ro)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("3.2.10")
+        .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
+        .summary("Returns the places within a distance from a member.")
+        .arguments(&[
             key("key", 0),
             arg("member", "string"),
             arg("radius", "double"),
@@ -211,21 +152,13 @@ pub(super) static GEO: &[Command] = &[
             token("withhash", "WITHHASH").optional(),
             COUNT,
             ORDER,
-        ],
-        handler: Handler::Read(geo::georadiusbymember_ro),
-        ..BASE
-    },
-    Command {
-        name: "geosearch",
-        arity: -7,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(GEO),
-        since: "6.2.0",
-        complexity: "O(N+M*log(M)) for N members in the cells around the shape, M of which lie within",
-        summary: "Returns the places within a circle, a rectangle or a polygon.",
-        group: Group::Geo,
-        arguments: &[
+        ]),
+    read(GEO, "geosearch", -7, flags!(READONLY), geo::geosearch)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("6.2.0")
+        .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
+        .summary("Returns the places within a circle, a rectangle or a polygon.")
+        .arguments(&[
             key("key", 0),
             FROM,
             BY,
@@ -234,21 +167,13 @@ pub(super) static GEO: &[Command] = &[
             token("withcoord", "WITHCOORD").optional(),
             token("withdist", "WITHDIST").optional(),
             token("withhash", "WITHHASH").optional(),
-        ],
-        handler: Handler::Read(geo::geosearch),
-        ..BASE
-    },
-    Command {
-        name: "geosearchstore",
-        arity: -8,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(GEO),
-        since: "6.2.0",
-        complexity: "O(N+M*log(M)) for N members in the cells around the shape, M of which lie within",
-        summary: "Stores the places within a circle, a rectangle or a polygon.",
-        group: Group::Geo,
-        arguments: &[
+        ]),
+    write(GEO, "geosearchstore", -8, flags!(WRITE DENYOOM), geo::geosearchstore)
+        .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, 0, 1, key_flags!(RO ACCESS))])
+        .since("6.2.0")
+        .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
+        .summary("Stores the places within a circle, a rectangle or a polygon.")
+        .arguments(&[
             key("destination", 0),
             key("source", 1),
             FROM,
@@ -256,8 +181,5 @@ pub(super) static GEO: &[Command] = &[
             ORDER,
             COUNT,
             token("storedist", "STOREDIST").optional(),
-        ],
-        handler: Handler::Write(geo::geosearchstore),
-        ..BASE
-    },
+        ]),
 ];

@@ -1,241 +1,115 @@
 //! Hashes.
 
-use super::{BASE, arg, block, categories, flags, key, key_flags, range, token};
-use crate::command::{Argument, Command, Group, Handler, hashes};
+use super::*;
+use crate::command::hashes;
 
-pub(super) static HASHES: &[Command] = &[
-    Command {
-        name: "hdel",
-        arity: -3,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW DELETE))],
-        categories: categories!(HASH),
-        since: "2.0.0",
-        complexity: "O(N) in the number of fields named",
-        summary: "Removes fields from a hash.",
-        group: Group::Hash,
-        arguments: &[key("key", 0), arg("field", "string").multiple()],
-        handler: Handler::Write(hashes::hdel),
-        ..BASE
-    },
-    Command {
-        name: "hexists",
-        arity: 3,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO))],
-        categories: categories!(HASH),
-        since: "2.0.0",
-        summary: "Tells whether a hash has a field.",
-        group: Group::Hash,
-        arguments: &[key("key", 0), arg("field", "string")],
-        handler: Handler::Read(hashes::hexists),
-        ..BASE
-    },
-    Command {
-        name: "hget",
-        arity: 3,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(HASH),
-        since: "2.0.0",
-        summary: "Returns the value of a field of a hash.",
-        group: Group::Hash,
-        arguments: &[key("key", 0), arg("field", "string")],
-        handler: Handler::Read(hashes::hget),
-        ..BASE
-    },
-    Command {
-        name: "hgetall",
-        arity: 2,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(HASH),
-        since: "2.0.0",
-        complexity: "O(N) in the number of fields",
-        summary: "Returns all fields of a hash with their values.",
-        group: Group::Hash,
-        tips: &["nondeterministic_output_order"],
-        arguments: &[key("key", 0)],
-        handler: Handler::Read(hashes::hgetall),
-        ..BASE
-    },
-    Command {
-        name: "hincrby",
-        arity: 4,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
-        categories: categories!(HASH),
-        since: "2.0.0",
-        summary: "Adds to the integer in a field of a hash.",
-        group: Group::Hash,
-        arguments: &[key("key", 0), arg("field", "string"), arg("increment", "integer")],
-        handler: Handler::Write(hashes::hincrby),
-        ..BASE
-    },
-    Command {
-        name: "hincrbyfloat",
-        arity: 4,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
-        categories: categories!(HASH),
-        since: "2.6.0",
-        summary: "Adds to the floating point number in a field of a hash.",
-        group: Group::Hash,
-        arguments: &[key("key", 0), arg("field", "string"), arg("increment", "double")],
-        handler: Handler::Write(hashes::hincrbyfloat),
-        ..BASE
-    },
-    Command {
-        name: "hkeys",
-        arity: 2,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(HASH),
-        since: "2.0.0",
-        complexity: "O(N) in the number of fields",
-        summary: "Returns all fields of a hash.",
-        group: Group::Hash,
-        tips: &["nondeterministic_output_order"],
-        arguments: &[key("key", 0)],
-        handler: Handler::Read(hashes::hkeys),
-        ..BASE
-    },
-    Command {
-        name: "hlen",
-        arity: 2,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO))],
-        categories: categories!(HASH),
-        since: "2.0.0",
-        summary: "Tells the number of fields of a hash.",
-        group: Group::Hash,
-        arguments: &[key("key", 0)],
-        handler: Handler::Read(hashes::hlen),
-        ..BASE
-    },
-    Command {
-        name: "hmget",
-        arity: -3,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(HASH),
-        since: "2.0.0",
-        complexity: "O(N) in the number of fields named",
-        summary: "Returns the values of several fields of a hash.",
-        group: Group::Hash,
-        arguments: &[key("key", 0), arg("field", "string").multiple()],
-        handler: Handler::Read(hashes::hmget),
-        ..BASE
-    },
-    Command {
-        name: "hmset",
-        arity: -4,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
-        categories: categories!(HASH),
-        since: "2.0.0",
-        complexity: "O(N) in the number of fields set",
-        summary: "Sets fields of a hash. HSET does the same.",
-        group: Group::Hash,
-        arguments: &[key("key", 0), FIELDS_AND_VALUES],
-        handler: Handler::Write(hashes::hmset),
-        ..BASE
-    },
-    Command {
-        name: "hrandfield",
-        arity: -2,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(HASH),
-        since: "6.2.0",
-        complexity: "O(N) in the number of fields returned",
-        summary: "Returns random fields of a hash.",
-        group: Group::Hash,
-        tips: &["nondeterministic_output"],
-        arguments: &[
+const HASH: Family = Family::new(Group::Hash, categories!(HASH));
+
+pub(super) static COMMANDS: &[Command] = &[
+    write(HASH, "hdel", -3, flags!(WRITE FAST), hashes::hdel)
+        .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
+        .since("2.0.0")
+        .complexity("O(N) in the number of fields named")
+        .summary("Removes fields from a hash.")
+        .arguments(&[key("key", 0), arg("field", "string").multiple()]),
+    read(HASH, "hexists", 3, flags!(READONLY FAST), hashes::hexists)
+        .keys(&[range(1, 0, 1, key_flags!(RO))])
+        .since("2.0.0")
+        .summary("Tells whether a hash has a field.")
+        .arguments(&[key("key", 0), arg("field", "string")]),
+    read(HASH, "hget", 3, flags!(READONLY FAST), hashes::hget)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.0.0")
+        .summary("Returns the value of a field of a hash.")
+        .arguments(&[key("key", 0), arg("field", "string")]),
+    read(HASH, "hgetall", 2, flags!(READONLY), hashes::hgetall)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.0.0")
+        .complexity("O(N) in the number of fields")
+        .summary("Returns all fields of a hash with their values.")
+        .tips(&["nondeterministic_output_order"])
+        .arguments(&[key("key", 0)]),
+    write(HASH, "hincrby", 4, flags!(WRITE DENYOOM FAST), hashes::hincrby)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .since("2.0.0")
+        .summary("Adds to the integer in a field of a hash.")
+        .arguments(&[key("key", 0), arg("field", "string"), arg("increment", "integer")]),
+    write(HASH, "hincrbyfloat", 4, flags!(WRITE DENYOOM FAST), hashes::hincrbyfloat)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .since("2.6.0")
+        .summary("Adds to the floating point number in a field of a hash.")
+        .arguments(&[key("key", 0), arg("field", "string"), arg("increment", "double")]),
+    read(HASH, "hkeys", 2, flags!(READONLY), hashes::hkeys)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.0.0")
+        .complexity("O(N) in the number of fields")
+        .summary("Returns all fields of a hash.")
+        .tips(&["nondeterministic_output_order"])
+        .arguments(&[key("key", 0)]),
+    read(HASH, "hlen", 2, flags!(READONLY FAST), hashes::hlen)
+        .keys(&[range(1, 0, 1, key_flags!(RO))])
+        .since("2.0.0")
+        .summary("Tells the number of fields of a hash.")
+        .arguments(&[key("key", 0)]),
+    read(HASH, "hmget", -3, flags!(READONLY FAST), hashes::hmget)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.0.0")
+        .complexity("O(N) in the number of fields named")
+        .summary("Returns the values of several fields of a hash.")
+        .arguments(&[key("key", 0), arg("field", "string").multiple()]),
+    write(HASH, "hmset", -4, flags!(WRITE DENYOOM FAST), hashes::hmset)
+        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .since("2.0.0")
+        .complexity("O(N) in the number of fields set")
+        .summary("Sets fields of a hash. HSET does the same.")
+        .arguments(&[key("key", 0), FIELDS_AND_VALUES]),
+    read(HASH, "hrandfield", -2, flags!(READONLY), hashes::hrandfield)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("6.2.0")
+        .complexity("O(N) in the number of fields returned")
+        .summary("Returns random fields of a hash.")
+        .tips(&["nondeterministic_output"])
+        .arguments(&[
             key("key", 0),
             block("options", &[arg("count", "integer"), token("withvalues", "WITHVALUES").optional()])
                 .optional(),
-        ],
-        handler: Handler::Read(hashes::hrandfield),
-        ..BASE
-    },
-    Command {
-        name: "hscan",
-        arity: -3,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(HASH),
-        since: "2.8.0",
-        complexity: "O(1) for each call; O(N) in the number of fields for all calls of a scan",
-        summary: "Goes through the fields of a hash and their values in portions.",
-        group: Group::Hash,
-        tips: &["nondeterministic_output"],
-        arguments: &[
+        ]),
+    read(HASH, "hscan", -3, flags!(READONLY), hashes::hscan)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.8.0")
+        .complexity("O(1) for each call; O(N) in the number of fields for all calls of a scan")
+        .summary("Goes through the fields of a hash and their values in portions.")
+        .tips(&["nondeterministic_output"])
+        .arguments(&[
             key("key", 0),
             arg("cursor", "integer"),
             arg("pattern", "pattern").after("MATCH").optional(),
             arg("count", "integer").after("COUNT").optional(),
             token("novalues", "NOVALUES").optional(),
-        ],
-        handler: Handler::Read(hashes::hscan),
-        ..BASE
-    },
-    Command {
-        name: "hset",
-        arity: -4,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
-        categories: categories!(HASH),
-        since: "2.0.0",
-        complexity: "O(N) in the number of fields set",
-        summary: "Sets fields of a hash to values.",
-        group: Group::Hash,
-        arguments: &[key("key", 0), FIELDS_AND_VALUES],
-        handler: Handler::Write(hashes::hset),
-        ..BASE
-    },
-    Command {
-        name: "hsetnx",
-        arity: 4,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW INSERT))],
-        categories: categories!(HASH),
-        since: "2.0.0",
-        summary: "Sets a field of a hash unless it is there already.",
-        group: Group::Hash,
-        arguments: &[key("key", 0), arg("field", "string"), arg("value", "string")],
-        handler: Handler::Write(hashes::hsetnx),
-        ..BASE
-    },
-    Command {
-        name: "hstrlen",
-        arity: 3,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO))],
-        categories: categories!(HASH),
-        since: "3.2.0",
-        summary: "Tells the length of the value of a field of a hash.",
-        group: Group::Hash,
-        arguments: &[key("key", 0), arg("field", "string")],
-        handler: Handler::Read(hashes::hstrlen),
-        ..BASE
-    },
-    Command {
-        name: "hvals",
-        arity: 2,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(HASH),
-        since: "2.0.0",
-        complexity: "O(N) in the number of fields",
-        summary: "Returns the values of all fields of a hash.",
-        group: Group::Hash,
-        tips: &["nondeterministic_output_order"],
-        arguments: &[key("key", 0)],
-        handler: Handler::Read(hashes::hvals),
-        ..BASE
-    },
+        ]),
+    write(HASH, "hset", -4, flags!(WRITE DENYOOM FAST), hashes::hset)
+        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .since("2.0.0")
+        .complexity("O(N) in the number of fields set")
+        .summary("Sets fields of a hash to values.")
+        .arguments(&[key("key", 0), FIELDS_AND_VALUES]),
+    write(HASH, "hsetnx", 4, flags!(WRITE DENYOOM FAST), hashes::hsetnx)
+        .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+        .since("2.0.0")
+        .summary("Sets a field of a hash unless it is there already.")
+        .arguments(&[key("key", 0), arg("field", "string"), arg("value", "string")]),
+    read(HASH, "hstrlen", 3, flags!(READONLY FAST), hashes::hstrlen)
+        .keys(&[range(1, 0, 1, key_flags!(RO))])
+        .since("3.2.0")
+        .summary("Tells the length of the value of a field of a hash.")
+        .arguments(&[key("key", 0), arg("field", "string")]),
+    read(HASH, "hvals", 2, flags!(READONLY), hashes::hvals)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.0.0")
+        .complexity("O(N) in the number of fields")
+        .summary("Returns the values of all fields of a hash.")
+        .tips(&["nondeterministic_output_order"])
+        .arguments(&[key("key", 0)]),
 ];
 
 const FIELDS_AND_VALUES: Argument =

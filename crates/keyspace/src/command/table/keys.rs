@@ -1,10 +1,10 @@
 //! Generic commands on keys of any type, and distributed locks.
 
-use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
-use crate::command::{
-    Argument, BeginSearch, Command, FindKeys, Group, Handler, KeyFlags, KeySpec, ScriptPolicy, blocking,
-    databases, dump, keys, locks, migrate, object,
-};
+use super::*;
+use crate::command::{blocking, databases, dump, keys, locks, migrate, object};
+
+const GENERIC: Family = Family::new(Group::Generic, categories!(KEYSPACE));
+const SERVER: Family = Family::new(Group::Server, categories!());
 
 /// The single key, or the keys after `KEYS`.
 const MIGRATE_KEYS: &[KeySpec] = {
@@ -52,134 +52,78 @@ const RESTORE_ARGUMENTS: &[Argument] = &[
     arg("frequency", "integer").after("FREQ").optional(),
 ];
 
-pub(super) static KEYS: &[Command] = &[
-    Command {
-        name: "lock",
-        level: 6,
-        arity: -3,
-        flags: flags!(WRITE DENYOOM BLOCKING),
-        blocks: Some(blocking::has_block_option),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS INSERT))],
-        categories: categories!(KEYSPACE LOCK),
-        since: "9.0.0",
-        summary: "Locks a key that holds nothing, and answers a token that was never given before; waits if asked to.",
-        group: Group::Generic,
-        arguments: &[
+pub(super) static COMMANDS: &[Command] = &[
+    write(GENERIC, "lock", -3, flags!(WRITE DENYOOM BLOCKING), locks::lock)
+        .level(6)
+        .blocks(blocking::has_block_option)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS INSERT))])
+        .categories(categories!(KEYSPACE LOCK))
+        .since("9.0.0")
+        .summary(
+            "Locks a key that holds nothing, and answers a token that was never given before; waits if \
+             asked to.",
+        )
+        .arguments(&[
             key("key", 0),
             arg("milliseconds", "integer"),
             arg("patience", "integer").after("BLOCK").optional(),
-        ],
-        handler: Handler::Write(locks::lock),
-        ..BASE
-    },
-    Command {
-        name: "extend",
-        level: 6,
-        arity: 4,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
-        categories: categories!(KEYSPACE LOCK QUEUE),
-        since: "9.0.0",
-        summary: "Keeps a lock or a job for so long from now on at least, or only looks whether a token is valid.",
-        group: Group::Generic,
-        arguments: &[key("key", 0), arg("token", "integer"), arg("milliseconds", "integer")],
-        handler: Handler::Write(locks::extend),
-        ..BASE
-    },
-    Command {
-        name: "release",
-        level: 6,
-        arity: -3,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RM ACCESS DELETE))],
-        categories: categories!(KEYSPACE LOCK QUEUE),
-        since: "9.0.0",
-        summary: "Gives a lock back, or a job that is not done.",
-        group: Group::Generic,
-        arguments: &[
+        ]),
+    write(GENERIC, "extend", 4, flags!(WRITE FAST), locks::extend)
+        .level(6)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .categories(categories!(KEYSPACE LOCK QUEUE))
+        .since("9.0.0")
+        .summary(
+            "Keeps a lock or a job for so long from now on at least, or only looks whether a token is valid.",
+        )
+        .arguments(&[key("key", 0), arg("token", "integer"), arg("milliseconds", "integer")]),
+    write(GENERIC, "release", -3, flags!(WRITE FAST), locks::release)
+        .level(6)
+        .keys(&[range(1, 0, 1, key_flags!(RM ACCESS DELETE))])
+        .categories(categories!(KEYSPACE LOCK QUEUE))
+        .since("9.0.0")
+        .summary("Gives a lock back, or a job that is not done.")
+        .arguments(&[
             key("key", 0),
             arg("token", "integer"),
             one_of("how", &[token("silent", "SILENT"), token("fail", "FAIL"), token("fatal", "FATAL")])
                 .optional(),
             arg("pause", "integer").after("DELAY").optional(),
             arg("reason", "string").after("REASON").optional(),
-        ],
-        handler: Handler::Write(locks::release),
-        ..BASE
-    },
-    Command {
-        name: "copy",
-        arity: -3,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS)), range(2, 0, 1, key_flags!(OW UPDATE))],
-        categories: categories!(KEYSPACE),
-        since: "6.2.0",
-        summary: "Copies a value to another key.",
-        group: Group::Generic,
-        arguments: &[
+        ]),
+    write(GENERIC, "copy", -3, flags!(WRITE DENYOOM), keys::copy)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS)), range(2, 0, 1, key_flags!(OW UPDATE))])
+        .since("6.2.0")
+        .summary("Copies a value to another key.")
+        .arguments(&[
             key("source", 0),
             key("destination", 1),
             arg("destination-db", "integer").after("DB").optional(),
             token("replace", "REPLACE").optional(),
-        ],
-        handler: Handler::Write(keys::copy),
-        ..BASE
-    },
-    Command {
-        name: "del",
-        arity: -2,
-        flags: flags!(WRITE),
-        keys: &[range(1, -1, 1, key_flags!(RM DELETE))],
-        categories: categories!(KEYSPACE),
-        since: "1.0.0",
-        complexity: "O(N) in the number of keys",
-        summary: "Removes keys.",
-        group: Group::Generic,
-        tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
-        arguments: &[key("key", 0).multiple()],
-        handler: Handler::Write(keys::del),
-        ..BASE
-    },
-    Command {
-        name: "dump",
-        arity: 2,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(KEYSPACE),
-        since: "2.6.0",
-        complexity: "O(N) in the number and the length of what the value consists of",
-        summary: "Returns a value in Redis's serialization.",
-        group: Group::Generic,
-        tips: &["nondeterministic_output"],
-        arguments: &[key("key", 0)],
-        handler: Handler::Read(dump::dump),
-        ..BASE
-    },
-    Command {
-        name: "exists",
-        arity: -2,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, -1, 1, key_flags!(RO))],
-        categories: categories!(KEYSPACE),
-        since: "1.0.0",
-        complexity: "O(N) in the number of keys",
-        summary: "Counts which of the keys exist.",
-        group: Group::Generic,
-        tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
-        arguments: &[key("key", 0).multiple()],
-        handler: Handler::Read(keys::exists),
-        ..BASE
-    },
-    Command {
-        name: "expire",
-        arity: -3,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
-        categories: categories!(KEYSPACE),
-        since: "1.0.0",
-        summary: "Lets a key expire in so many seconds.",
-        group: Group::Generic,
-        arguments: &[
+        ]),
+    write(GENERIC, "del", -2, flags!(WRITE), keys::del)
+        .keys(&[range(1, -1, 1, key_flags!(RM DELETE))])
+        .complexity("O(N) in the number of keys")
+        .summary("Removes keys.")
+        .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
+        .arguments(&[key("key", 0).multiple()]),
+    read(GENERIC, "dump", 2, flags!(READONLY), dump::dump)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.6.0")
+        .complexity("O(N) in the number and the length of what the value consists of")
+        .summary("Returns a value in Redis's serialization.")
+        .tips(&["nondeterministic_output"])
+        .arguments(&[key("key", 0)]),
+    read(GENERIC, "exists", -2, flags!(READONLY FAST), keys::exists)
+        .keys(&[range(1, -1, 1, key_flags!(RO))])
+        .complexity("O(N) in the number of keys")
+        .summary("Counts which of the keys exist.")
+        .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
+        .arguments(&[key("key", 0).multiple()]),
+    write(GENERIC, "expire", -3, flags!(WRITE FAST), keys::expire)
+        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .summary("Lets a key expire in so many seconds.")
+        .arguments(&[
             key("key", 0),
             arg("seconds", "integer"),
             one_of(
@@ -187,20 +131,12 @@ pub(super) static KEYS: &[Command] = &[
                 &[token("nx", "NX"), token("xx", "XX"), token("gt", "GT"), token("lt", "LT")],
             )
             .optional(),
-        ],
-        handler: Handler::Write(keys::expire),
-        ..BASE
-    },
-    Command {
-        name: "expireat",
-        arity: -3,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
-        categories: categories!(KEYSPACE),
-        since: "1.2.0",
-        summary: "Lets a key expire at a Unix time in seconds.",
-        group: Group::Generic,
-        arguments: &[
+        ]),
+    write(GENERIC, "expireat", -3, flags!(WRITE FAST), keys::expireat)
+        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .since("1.2.0")
+        .summary("Lets a key expire at a Unix time in seconds.")
+        .arguments(&[
             key("key", 0),
             arg("unix-time-seconds", "unix-time"),
             one_of(
@@ -208,242 +144,48 @@ pub(super) static KEYS: &[Command] = &[
                 &[token("nx", "NX"), token("xx", "XX"), token("gt", "GT"), token("lt", "LT")],
             )
             .optional(),
-        ],
-        handler: Handler::Write(keys::expireat),
-        ..BASE
-    },
-    Command {
-        name: "expiretime",
-        arity: 2,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(KEYSPACE),
-        since: "7.0.0",
-        summary: "Tells at which Unix time in seconds a key expires.",
-        group: Group::Generic,
-        arguments: &[key("key", 0)],
-        handler: Handler::Read(keys::expiretime),
-        ..BASE
-    },
-    Command {
-        name: "keys",
-        arity: 2,
-        flags: flags!(READONLY),
-        categories: categories!(KEYSPACE DANGEROUS),
-        since: "1.0.0",
-        complexity: "O(N) in the number of keys of the database",
-        summary: "Lists the keys that match a pattern.",
-        group: Group::Generic,
-        tips: &["request_policy:all_shards", "nondeterministic_output_order"],
-        arguments: &[arg("pattern", "pattern")],
-        handler: Handler::Read(databases::keys),
-        ..BASE
-    },
-    Command {
-        name: "memory",
-        arity: -2,
-        since: "4.0.0",
-        complexity: "Depends on subcommand.",
-        summary: "Container for what is known of the use of memory.",
-        group: Group::Server,
-        subcommands: &[
-            Command {
-                name: "memory|doctor",
-                arity: 2,
-                since: "4.0.0",
-                summary: "Says in words how the node fares with its memory.",
-                group: Group::Server,
-                tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "memory|help",
-                arity: 2,
-                flags: flags!(LOADING STALE),
-                since: "4.0.0",
-                summary: "Lists the subcommands.",
-                group: Group::Server,
-                handler: Handler::Read(keys::memory_help),
-                ..BASE
-            },
-            Command {
-                name: "memory|malloc-stats",
-                arity: 2,
-                since: "4.0.0",
-                summary: "Tells what is known of the allocator.",
-                group: Group::Server,
-                tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "memory|purge",
-                arity: 2,
-                since: "4.0.0",
-                summary: "Does nothing: the allocator gives pages back by itself.",
-                group: Group::Server,
-                tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "memory|stats",
-                arity: 2,
-                since: "4.0.0",
-                summary: "Tells what the node's memory is used for.",
-                group: Group::Server,
-                tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "memory|usage",
-                arity: -3,
-                flags: flags!(READONLY),
-                keys: &[range(2, 0, 1, key_flags!(RO))],
-                since: "4.0.0",
-                complexity: "O(N) in the number of samples",
-                summary: "Estimates the bytes that a key and its value take.",
-                group: Group::Server,
-                arguments: &[key("key", 0), arg("count", "integer").after("SAMPLES").optional()],
-                handler: Handler::Read(keys::memory_usage),
-                ..BASE
-            },
-        ],
-        handler: Handler::Container,
-        ..BASE
-    },
-    Command {
-        name: "migrate",
-        arity: -6,
-        flags: flags!(WRITE NOSCRIPT MOVABLEKEYS),
-        keys: MIGRATE_KEYS,
-        categories: categories!(KEYSPACE DANGEROUS),
-        since: "2.6.0",
-        complexity: "That of DUMP and DEL here and of RESTORE there, and O(N) for the way",
-        summary: "Moves keys to another server.",
-        group: Group::Generic,
-        tips: &["nondeterministic_output"],
-        arguments: MIGRATE_ARGUMENTS,
-        script: ScriptPolicy::Refused,
-        handler: Handler::Session,
-        ..BASE
-    },
-    Command {
-        name: "move",
-        arity: 3,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
-        categories: categories!(KEYSPACE),
-        since: "1.0.0",
-        summary: "Moves a key to another database.",
-        group: Group::Generic,
-        arguments: &[key("key", 0), arg("db", "integer")],
-        handler: Handler::Write(keys::move_key),
-        ..BASE
-    },
-    Command {
-        name: "object",
-        arity: -2,
-        since: "2.2.3",
-        summary: "Container for what is known of a value beside its contents.",
-        group: Group::Generic,
-        subcommands: &[
-            Command {
-                name: "object|encoding",
-                arity: 3,
-                flags: flags!(READONLY),
-                keys: &[range(2, 0, 1, key_flags!(RO))],
-                categories: categories!(KEYSPACE),
-                since: "2.2.3",
-                summary: "Names how a value is stored.",
-                group: Group::Generic,
-                tips: &["nondeterministic_output"],
-                arguments: &[key("key", 0)],
-                handler: Handler::Read(keys::object_encoding),
-                ..BASE
-            },
-            Command {
-                name: "object|freq",
-                arity: 3,
-                flags: flags!(READONLY),
-                keys: &[range(2, 0, 1, key_flags!(RO))],
-                categories: categories!(KEYSPACE),
-                since: "4.0.0",
-                summary: "Tells how often a value is used.",
-                group: Group::Generic,
-                tips: &["nondeterministic_output"],
-                arguments: &[key("key", 0)],
-                handler: Handler::Read(object::freq),
-                ..BASE
-            },
-            Command {
-                name: "object|help",
-                arity: 2,
-                flags: flags!(LOADING STALE),
-                categories: categories!(KEYSPACE),
-                since: "6.2.0",
-                summary: "Lists the subcommands.",
-                group: Group::Generic,
-                handler: Handler::Read(keys::object_help),
-                ..BASE
-            },
-            Command {
-                name: "object|idletime",
-                arity: 3,
-                flags: flags!(READONLY),
-                keys: &[range(2, 0, 1, key_flags!(RO))],
-                categories: categories!(KEYSPACE),
-                since: "2.2.3",
-                summary: "Tells how long a value was not used.",
-                group: Group::Generic,
-                tips: &["nondeterministic_output"],
-                arguments: &[key("key", 0)],
-                handler: Handler::Read(object::idletime),
-                ..BASE
-            },
-            Command {
-                name: "object|refcount",
-                arity: 3,
-                flags: flags!(READONLY),
-                keys: &[range(2, 0, 1, key_flags!(RO))],
-                categories: categories!(KEYSPACE),
-                since: "2.2.3",
-                summary: "Counts the references to a value.",
-                group: Group::Generic,
-                tips: &["nondeterministic_output"],
-                arguments: &[key("key", 0)],
-                handler: Handler::Read(keys::object_refcount),
-                ..BASE
-            },
-        ],
-        handler: Handler::Container,
-        ..BASE
-    },
-    Command {
-        name: "persist",
-        arity: 2,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
-        categories: categories!(KEYSPACE),
-        since: "2.2.0",
-        summary: "Takes the expiry off a key.",
-        group: Group::Generic,
-        arguments: &[key("key", 0)],
-        handler: Handler::Write(keys::persist),
-        ..BASE
-    },
-    Command {
-        name: "pexpire",
-        arity: -3,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
-        categories: categories!(KEYSPACE),
-        since: "2.6.0",
-        summary: "Lets a key expire in so many milliseconds.",
-        group: Group::Generic,
-        arguments: &[
+        ]),
+    read(GENERIC, "expiretime", 2, flags!(READONLY FAST), keys::expiretime)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("7.0.0")
+        .summary("Tells at which Unix time in seconds a key expires.")
+        .arguments(&[key("key", 0)]),
+    read(GENERIC, "keys", 2, flags!(READONLY), databases::keys)
+        .categories(categories!(KEYSPACE DANGEROUS))
+        .complexity("O(N) in the number of keys of the database")
+        .summary("Lists the keys that match a pattern.")
+        .tips(&["request_policy:all_shards", "nondeterministic_output_order"])
+        .arguments(&[arg("pattern", "pattern")]),
+    container(SERVER, "memory", flags!(), MEMORY_SUBCOMMANDS)
+        .since("4.0.0")
+        .complexity("Depends on subcommand.")
+        .summary("Container for what is known of the use of memory."),
+    session(GENERIC, "migrate", -6, flags!(WRITE NOSCRIPT MOVABLEKEYS))
+        .keys(MIGRATE_KEYS)
+        .categories(categories!(KEYSPACE DANGEROUS))
+        .since("2.6.0")
+        .complexity("That of DUMP and DEL here and of RESTORE there, and O(N) for the way")
+        .summary("Moves keys to another server.")
+        .tips(&["nondeterministic_output"])
+        .arguments(MIGRATE_ARGUMENTS),
+    write(GENERIC, "move", 3, flags!(WRITE FAST), keys::move_key)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .summary("Moves a key to another database.")
+        .arguments(&[key("key", 0), arg("db", "integer")]),
+    container(GENERIC, "object", flags!(), OBJECT_SUBCOMMANDS)
+        .categories(categories!())
+        .since("2.2.3")
+        .summary("Container for what is known of a value beside its contents."),
+    write(GENERIC, "persist", 2, flags!(WRITE FAST), keys::persist)
+        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .since("2.2.0")
+        .summary("Takes the expiry off a key.")
+        .arguments(&[key("key", 0)]),
+    write(GENERIC, "pexpire", -3, flags!(WRITE FAST), keys::pexpire)
+        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .since("2.6.0")
+        .summary("Lets a key expire in so many milliseconds.")
+        .arguments(&[
             key("key", 0),
             arg("milliseconds", "integer"),
             one_of(
@@ -451,20 +193,12 @@ pub(super) static KEYS: &[Command] = &[
                 &[token("nx", "NX"), token("xx", "XX"), token("gt", "GT"), token("lt", "LT")],
             )
             .optional(),
-        ],
-        handler: Handler::Write(keys::pexpire),
-        ..BASE
-    },
-    Command {
-        name: "pexpireat",
-        arity: -3,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
-        categories: categories!(KEYSPACE),
-        since: "2.6.0",
-        summary: "Lets a key expire at a Unix time in milliseconds.",
-        group: Group::Generic,
-        arguments: &[
+        ]),
+    write(GENERIC, "pexpireat", -3, flags!(WRITE FAST), keys::pexpireat)
+        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .since("2.6.0")
+        .summary("Lets a key expire at a Unix time in milliseconds.")
+        .arguments(&[
             key("key", 0),
             arg("unix-time-milliseconds", "unix-time"),
             one_of(
@@ -472,205 +206,147 @@ pub(super) static KEYS: &[Command] = &[
                 &[token("nx", "NX"), token("xx", "XX"), token("gt", "GT"), token("lt", "LT")],
             )
             .optional(),
-        ],
-        handler: Handler::Write(keys::pexpireat),
-        ..BASE
-    },
-    Command {
-        name: "pexpiretime",
-        arity: 2,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(KEYSPACE),
-        since: "7.0.0",
-        summary: "Tells at which Unix time in milliseconds a key expires.",
-        group: Group::Generic,
-        arguments: &[key("key", 0)],
-        handler: Handler::Read(keys::pexpiretime),
-        ..BASE
-    },
-    Command {
-        name: "pttl",
-        arity: 2,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(KEYSPACE),
-        since: "2.6.0",
-        summary: "Tells in how many milliseconds a key expires.",
-        group: Group::Generic,
-        tips: &["nondeterministic_output"],
-        arguments: &[key("key", 0)],
-        handler: Handler::Read(keys::pttl),
-        ..BASE
-    },
-    Command {
-        name: "randomkey",
-        arity: 1,
-        flags: flags!(READONLY),
-        categories: categories!(KEYSPACE),
-        since: "1.0.0",
-        summary: "Names some key, each equally likely.",
-        group: Group::Generic,
-        tips: &["request_policy:all_shards", "nondeterministic_output"],
-        handler: Handler::Read(databases::randomkey),
-        ..BASE
-    },
-    Command {
-        name: "rename",
-        arity: 3,
-        flags: flags!(WRITE),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(OW UPDATE))],
-        categories: categories!(KEYSPACE),
-        since: "1.0.0",
-        summary: "Gives a key another name, replacing what has it.",
-        group: Group::Generic,
-        arguments: &[key("key", 0), key("newkey", 1)],
-        handler: Handler::Write(keys::rename),
-        ..BASE
-    },
-    Command {
-        name: "renamenx",
-        arity: 3,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(OW INSERT))],
-        categories: categories!(KEYSPACE),
-        since: "1.0.0",
-        summary: "Gives a key another name if nothing has it.",
-        group: Group::Generic,
-        arguments: &[key("key", 0), key("newkey", 1)],
-        handler: Handler::Write(keys::renamenx),
-        ..BASE
-    },
-    Command {
-        name: "restore",
-        arity: -4,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(OW UPDATE))],
-        categories: categories!(KEYSPACE DANGEROUS),
-        since: "2.6.0",
-        complexity: "O(N*log(N)) at most in the number of what the value consists of",
-        summary: "Makes a key of a value in Redis's serialization.",
-        group: Group::Generic,
-        arguments: RESTORE_ARGUMENTS,
-        handler: Handler::Write(dump::restore),
-        ..BASE
-    },
-    Command {
-        name: "restore-asking",
-        arity: -4,
-        flags: flags!(WRITE DENYOOM ASKING),
-        keys: &[range(1, 0, 1, key_flags!(OW UPDATE))],
-        categories: categories!(KEYSPACE DANGEROUS),
-        since: "3.0.0",
-        complexity: "O(N*log(N)) at most in the number of what the value consists of",
-        summary: "Makes a key of a value in Redis's serialization, as the nodes of a Redis Cluster ask for it.",
-        group: Group::Server,
-        arguments: RESTORE_ARGUMENTS,
-        handler: Handler::Write(dump::restore),
-        ..BASE
-    },
-    Command {
-        name: "scan",
-        arity: -2,
-        flags: flags!(READONLY),
-        categories: categories!(KEYSPACE),
-        since: "2.8.0",
-        complexity: "O(1) per call, O(N) for all keys",
-        summary: "Goes through the keys in portions.",
-        group: Group::Generic,
-        tips: &["nondeterministic_output", "request_policy:special"],
-        arguments: &[
+        ]),
+    read(GENERIC, "pexpiretime", 2, flags!(READONLY FAST), keys::pexpiretime)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("7.0.0")
+        .summary("Tells at which Unix time in milliseconds a key expires.")
+        .arguments(&[key("key", 0)]),
+    read(GENERIC, "pttl", 2, flags!(READONLY FAST), keys::pttl)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.6.0")
+        .summary("Tells in how many milliseconds a key expires.")
+        .tips(&["nondeterministic_output"])
+        .arguments(&[key("key", 0)]),
+    read(GENERIC, "randomkey", 1, flags!(READONLY), databases::randomkey)
+        .summary("Names some key, each equally likely.")
+        .tips(&["request_policy:all_shards", "nondeterministic_output"]),
+    write(GENERIC, "rename", 3, flags!(WRITE), keys::rename)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(OW UPDATE))])
+        .summary("Gives a key another name, replacing what has it.")
+        .arguments(&[key("key", 0), key("newkey", 1)]),
+    write(GENERIC, "renamenx", 3, flags!(WRITE FAST), keys::renamenx)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(OW INSERT))])
+        .summary("Gives a key another name if nothing has it.")
+        .arguments(&[key("key", 0), key("newkey", 1)]),
+    write(GENERIC, "restore", -4, flags!(WRITE DENYOOM), dump::restore)
+        .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])
+        .categories(categories!(KEYSPACE DANGEROUS))
+        .since("2.6.0")
+        .complexity("O(N*log(N)) at most in the number of what the value consists of")
+        .summary("Makes a key of a value in Redis's serialization.")
+        .arguments(RESTORE_ARGUMENTS),
+    write(SERVER, "restore-asking", -4, flags!(WRITE DENYOOM ASKING), dump::restore)
+        .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])
+        .categories(categories!(KEYSPACE DANGEROUS))
+        .since("3.0.0")
+        .complexity("O(N*log(N)) at most in the number of what the value consists of")
+        .summary(
+            "Makes a key of a value in Redis's serialization, as the nodes of a Redis Cluster ask for it.",
+        )
+        .arguments(RESTORE_ARGUMENTS),
+    read(GENERIC, "scan", -2, flags!(READONLY), databases::scan)
+        .since("2.8.0")
+        .complexity("O(1) per call, O(N) for all keys")
+        .summary("Goes through the keys in portions.")
+        .tips(&["nondeterministic_output", "request_policy:special"])
+        .arguments(&[
             arg("cursor", "integer"),
             arg("pattern", "pattern").after("MATCH").optional(),
             arg("count", "integer").after("COUNT").optional(),
             arg("type", "string").after("TYPE").optional(),
-        ],
-        handler: Handler::Read(databases::scan),
-        ..BASE
-    },
-    Command {
-        name: "touch",
-        arity: -2,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, -1, 1, key_flags!(RO))],
-        categories: categories!(KEYSPACE),
-        since: "3.2.1",
-        complexity: "O(N) in the number of keys",
-        summary: "Counts which of the keys exist, as EXISTS does, and marks them as used.",
-        group: Group::Generic,
-        tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
-        arguments: &[key("key", 0).multiple()],
-        handler: Handler::Read(keys::touch),
-        ..BASE
-    },
-    Command {
-        name: "ttl",
-        arity: 2,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(KEYSPACE),
-        since: "1.0.0",
-        summary: "Tells in how many seconds a key expires.",
-        group: Group::Generic,
-        tips: &["nondeterministic_output"],
-        arguments: &[key("key", 0)],
-        handler: Handler::Read(keys::ttl),
-        ..BASE
-    },
-    Command {
-        name: "type",
-        arity: 2,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO))],
-        categories: categories!(KEYSPACE),
-        since: "1.0.0",
-        summary: "Names the type of a key's value.",
-        group: Group::Generic,
-        arguments: &[key("key", 0)],
-        handler: Handler::Read(keys::type_name),
-        ..BASE
-    },
-    Command {
-        name: "unlink",
-        arity: -2,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, -1, 1, key_flags!(RM DELETE))],
-        categories: categories!(KEYSPACE),
-        since: "4.0.0",
-        complexity: "O(1) for each key",
-        summary: "Removes keys; large values are freed in the background.",
-        group: Group::Generic,
-        tips: &["request_policy:multi_shard", "response_policy:agg_sum"],
-        arguments: &[key("key", 0).multiple()],
-        handler: Handler::Write(keys::del),
-        ..BASE
-    },
-    Command {
-        name: "wait",
-        arity: 3,
-        flags: flags!(NOSCRIPT),
-        categories: categories!(CONNECTION),
-        since: "3.0.0",
-        summary: "Waits until replicas have what the connection wrote.",
-        group: Group::Generic,
-        tips: &["request_policy:all_shards", "response_policy:agg_min"],
-        arguments: &[arg("numreplicas", "integer"), arg("timeout", "integer")],
-        script: ScriptPolicy::Refused,
-        handler: Handler::Session,
-        ..BASE
-    },
-    Command {
-        name: "waitaof",
-        arity: 4,
-        flags: flags!(NOSCRIPT),
-        categories: categories!(CONNECTION),
-        since: "7.2.0",
-        summary: "Waits until the disks of replicas have what the connection wrote.",
-        group: Group::Generic,
-        tips: &["request_policy:all_shards", "response_policy:agg_min"],
-        arguments: &[arg("numlocal", "integer"), arg("numreplicas", "integer"), arg("timeout", "integer")],
-        script: ScriptPolicy::Refused,
-        handler: Handler::Session,
-        ..BASE
-    },
+        ]),
+    read(GENERIC, "touch", -2, flags!(READONLY FAST), keys::touch)
+        .keys(&[range(1, -1, 1, key_flags!(RO))])
+        .since("3.2.1")
+        .complexity("O(N) in the number of keys")
+        .summary("Counts which of the keys exist, as EXISTS does, and marks them as used.")
+        .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
+        .arguments(&[key("key", 0).multiple()]),
+    read(GENERIC, "ttl", 2, flags!(READONLY FAST), keys::ttl)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .summary("Tells in how many seconds a key expires.")
+        .tips(&["nondeterministic_output"])
+        .arguments(&[key("key", 0)]),
+    read(GENERIC, "type", 2, flags!(READONLY FAST), keys::type_name)
+        .keys(&[range(1, 0, 1, key_flags!(RO))])
+        .summary("Names the type of a key's value.")
+        .arguments(&[key("key", 0)]),
+    write(GENERIC, "unlink", -2, flags!(WRITE FAST), keys::del)
+        .keys(&[range(1, -1, 1, key_flags!(RM DELETE))])
+        .since("4.0.0")
+        .complexity("O(1) for each key")
+        .summary("Removes keys; large values are freed in the background.")
+        .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
+        .arguments(&[key("key", 0).multiple()]),
+    session(GENERIC, "wait", 3, flags!(NOSCRIPT))
+        .categories(categories!(CONNECTION))
+        .since("3.0.0")
+        .summary("Waits until replicas have what the connection wrote.")
+        .tips(&["request_policy:all_shards", "response_policy:agg_min"])
+        .arguments(&[arg("numreplicas", "integer"), arg("timeout", "integer")]),
+    session(GENERIC, "waitaof", 4, flags!(NOSCRIPT))
+        .categories(categories!(CONNECTION))
+        .since("7.2.0")
+        .summary("Waits until the disks of replicas have what the connection wrote.")
+        .tips(&["request_policy:all_shards", "response_policy:agg_min"])
+        .arguments(&[arg("numlocal", "integer"), arg("numreplicas", "integer"), arg("timeout", "integer")]),
+];
+
+static MEMORY_SUBCOMMANDS: &[Command] = &[
+    session(SERVER, "memory|doctor", 2, flags!())
+        .since("4.0.0")
+        .summary("Says in words how the node fares with its memory.")
+        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"]),
+    read(SERVER, "memory|help", 2, flags!(LOADING STALE), keys::memory_help)
+        .since("4.0.0")
+        .summary("Lists the subcommands."),
+    session(SERVER, "memory|malloc-stats", 2, flags!())
+        .since("4.0.0")
+        .summary("Tells what is known of the allocator.")
+        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"]),
+    session(SERVER, "memory|purge", 2, flags!())
+        .since("4.0.0")
+        .summary("Does nothing: the allocator gives pages back by itself.")
+        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
+    session(SERVER, "memory|stats", 2, flags!())
+        .since("4.0.0")
+        .summary("Tells what the node's memory is used for.")
+        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"]),
+    read(SERVER, "memory|usage", -3, flags!(READONLY), keys::memory_usage)
+        .keys(&[range(2, 0, 1, key_flags!(RO))])
+        .since("4.0.0")
+        .complexity("O(N) in the number of samples")
+        .summary("Estimates the bytes that a key and its value take.")
+        .arguments(&[key("key", 0), arg("count", "integer").after("SAMPLES").optional()]),
+];
+
+static OBJECT_SUBCOMMANDS: &[Command] = &[
+    read(GENERIC, "object|encoding", 3, flags!(READONLY), keys::object_encoding)
+        .keys(&[range(2, 0, 1, key_flags!(RO))])
+        .since("2.2.3")
+        .summary("Names how a value is stored.")
+        .tips(&["nondeterministic_output"])
+        .arguments(&[key("key", 0)]),
+    read(GENERIC, "object|freq", 3, flags!(READONLY), object::freq)
+        .keys(&[range(2, 0, 1, key_flags!(RO))])
+        .since("4.0.0")
+        .summary("Tells how often a value is used.")
+        .tips(&["nondeterministic_output"])
+        .arguments(&[key("key", 0)]),
+    read(GENERIC, "object|help", 2, flags!(LOADING STALE), keys::object_help)
+        .since("6.2.0")
+        .summary("Lists the subcommands."),
+    read(GENERIC, "object|idletime", 3, flags!(READONLY), object::idletime)
+        .keys(&[range(2, 0, 1, key_flags!(RO))])
+        .since("2.2.3")
+        .summary("Tells how long a value was not used.")
+        .tips(&["nondeterministic_output"])
+        .arguments(&[key("key", 0)]),
+    read(GENERIC, "object|refcount", 3, flags!(READONLY), keys::object_refcount)
+        .keys(&[range(2, 0, 1, key_flags!(RO))])
+        .since("2.2.3")
+        .summary("Counts the references to a value.")
+        .tips(&["nondeterministic_output"])
+        .arguments(&[key("key", 0)]),
 ];

@@ -1,7 +1,9 @@
 //! Lists.
 
-use super::{BASE, arg, categories, flags, key, key_flags, one_of, range, token};
-use crate::command::{Argument, BeginSearch, Command, FindKeys, Group, Handler, KeySpec, lists};
+use super::*;
+use crate::command::lists;
+
+const LIST: Family = Family::new(Group::List, categories!(LIST));
 
 /// One of the two ends of a list.
 const fn end(name: &'static str) -> Argument {
@@ -15,336 +17,156 @@ const fn numbered(position: usize) -> KeySpec {
     KeySpec { flags: key_flags!(RW ACCESS DELETE), begin: BeginSearch::Index(position), find }
 }
 
-pub(super) static LISTS: &[Command] = &[
-    Command {
-        name: "blmove",
-        arity: 6,
-        flags: flags!(WRITE DENYOOM BLOCKING),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))],
-        categories: categories!(LIST),
-        since: "6.2.0",
-        summary: "Moves an element from one list to another; waits for one if there is none.",
-        group: Group::List,
-        arguments: &[
+pub(super) static COMMANDS: &[Command] = &[
+    write(LIST, "blmove", 6, flags!(WRITE DENYOOM BLOCKING), lists::blmove)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))])
+        .since("6.2.0")
+        .summary("Moves an element from one list to another; waits for one if there is none.")
+        .arguments(&[
             key("source", 0),
             key("destination", 1),
             end("wherefrom"),
             end("whereto"),
             arg("timeout", "double"),
-        ],
-        handler: Handler::Write(lists::blmove),
-        ..BASE
-    },
-    Command {
-        name: "blmpop",
-        arity: -5,
-        flags: flags!(WRITE BLOCKING MOVABLEKEYS),
-        keys: &[numbered(2)],
-        categories: categories!(LIST),
-        since: "7.0.0",
-        complexity: "O(N+M) where N is the number of keys given and M the number of elements returned",
-        summary: "Takes elements from the first of several lists that has any; waits for some if none has.",
-        group: Group::List,
-        arguments: &[
+        ]),
+    write(LIST, "blmpop", -5, flags!(WRITE BLOCKING MOVABLEKEYS), lists::blmpop)
+        .keys(&[numbered(2)])
+        .since("7.0.0")
+        .complexity("O(N+M) where N is the number of keys given and M the number of elements returned")
+        .summary("Takes elements from the first of several lists that has any; waits for some if none has.")
+        .arguments(&[
             arg("timeout", "double"),
             arg("numkeys", "integer"),
             key("key", 0).multiple(),
             end("where"),
             arg("count", "integer").after("COUNT").optional(),
-        ],
-        handler: Handler::Write(lists::blmpop),
-        ..BASE
-    },
-    Command {
-        name: "blpop",
-        arity: -3,
-        flags: flags!(WRITE BLOCKING),
-        keys: &[range(1, -2, 1, key_flags!(RW ACCESS DELETE))],
-        categories: categories!(LIST),
-        since: "2.0.0",
-        complexity: "O(N) in the number of keys given",
-        summary: "Takes the first element of the first of several lists that has any; waits for one if none has.",
-        group: Group::List,
-        arguments: &[key("key", 0).multiple(), arg("timeout", "double")],
-        handler: Handler::Write(lists::blpop),
-        ..BASE
-    },
-    Command {
-        name: "brpop",
-        arity: -3,
-        flags: flags!(WRITE BLOCKING),
-        keys: &[range(1, -2, 1, key_flags!(RW ACCESS DELETE))],
-        categories: categories!(LIST),
-        since: "2.0.0",
-        complexity: "O(N) in the number of keys given",
-        summary: "Takes the last element of the first of several lists that has any; waits for one if none has.",
-        group: Group::List,
-        arguments: &[key("key", 0).multiple(), arg("timeout", "double")],
-        handler: Handler::Write(lists::brpop),
-        ..BASE
-    },
-    Command {
-        name: "brpoplpush",
-        arity: 4,
-        flags: flags!(WRITE DENYOOM BLOCKING),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))],
-        categories: categories!(LIST),
-        since: "2.2.0",
-        summary: "Moves the last element of a list to the beginning of another; waits for one if there is none.",
-        group: Group::List,
-        arguments: &[key("source", 0), key("destination", 1), arg("timeout", "double")],
-        handler: Handler::Write(lists::brpoplpush),
-        ..BASE
-    },
-    Command {
-        name: "lindex",
-        arity: 3,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(LIST),
-        since: "1.0.0",
-        complexity: "O(N/128) in the distance to the nearer end",
-        summary: "Returns the element at an index of a list.",
-        group: Group::List,
-        arguments: &[key("key", 0), arg("index", "integer")],
-        handler: Handler::Read(lists::lindex),
-        ..BASE
-    },
-    Command {
-        name: "linsert",
-        arity: 5,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(RW INSERT))],
-        categories: categories!(LIST),
-        since: "2.2.0",
-        complexity: "O(N) in the number of elements up to the one looked for",
-        summary: "Adds an element before or behind another one.",
-        group: Group::List,
-        arguments: &[
+        ]),
+    write(LIST, "blpop", -3, flags!(WRITE BLOCKING), lists::blpop)
+        .keys(&[range(1, -2, 1, key_flags!(RW ACCESS DELETE))])
+        .since("2.0.0")
+        .complexity("O(N) in the number of keys given")
+        .summary(
+            "Takes the first element of the first of several lists that has any; waits for one if none has.",
+        )
+        .arguments(&[key("key", 0).multiple(), arg("timeout", "double")]),
+    write(LIST, "brpop", -3, flags!(WRITE BLOCKING), lists::brpop)
+        .keys(&[range(1, -2, 1, key_flags!(RW ACCESS DELETE))])
+        .since("2.0.0")
+        .complexity("O(N) in the number of keys given")
+        .summary(
+            "Takes the last element of the first of several lists that has any; waits for one if none has.",
+        )
+        .arguments(&[key("key", 0).multiple(), arg("timeout", "double")]),
+    write(LIST, "brpoplpush", 4, flags!(WRITE DENYOOM BLOCKING), lists::brpoplpush)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))])
+        .since("2.2.0")
+        .summary(
+            "Moves the last element of a list to the beginning of another; waits for one if there is none.",
+        )
+        .arguments(&[key("source", 0), key("destination", 1), arg("timeout", "double")]),
+    read(LIST, "lindex", 3, flags!(READONLY), lists::lindex)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .complexity("O(N/128) in the distance to the nearer end")
+        .summary("Returns the element at an index of a list.")
+        .arguments(&[key("key", 0), arg("index", "integer")]),
+    write(LIST, "linsert", 5, flags!(WRITE DENYOOM), lists::linsert)
+        .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+        .since("2.2.0")
+        .complexity("O(N) in the number of elements up to the one looked for")
+        .summary("Adds an element before or behind another one.")
+        .arguments(&[
             key("key", 0),
             one_of("where", &[token("before", "BEFORE"), token("after", "AFTER")]),
             arg("pivot", "string"),
             arg("element", "string"),
-        ],
-        handler: Handler::Write(lists::linsert),
-        ..BASE
-    },
-    Command {
-        name: "llen",
-        arity: 2,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO))],
-        categories: categories!(LIST),
-        since: "1.0.0",
-        summary: "Tells the length of a list.",
-        group: Group::List,
-        arguments: &[key("key", 0)],
-        handler: Handler::Read(lists::llen),
-        ..BASE
-    },
-    Command {
-        name: "lmove",
-        arity: 5,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))],
-        categories: categories!(LIST),
-        since: "6.2.0",
-        summary: "Moves an element from one list to another.",
-        group: Group::List,
-        arguments: &[key("source", 0), key("destination", 1), end("wherefrom"), end("whereto")],
-        handler: Handler::Write(lists::lmove),
-        ..BASE
-    },
-    Command {
-        name: "lmpop",
-        arity: -4,
-        flags: flags!(WRITE MOVABLEKEYS),
-        keys: &[numbered(1)],
-        categories: categories!(LIST),
-        since: "7.0.0",
-        complexity: "O(N+M) where N is the number of keys given and M the number of elements returned",
-        summary: "Takes elements from the first of several lists that has any.",
-        group: Group::List,
-        arguments: &[
+        ]),
+    read(LIST, "llen", 2, flags!(READONLY FAST), lists::llen)
+        .keys(&[range(1, 0, 1, key_flags!(RO))])
+        .summary("Tells the length of a list.")
+        .arguments(&[key("key", 0)]),
+    write(LIST, "lmove", 5, flags!(WRITE DENYOOM), lists::lmove)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))])
+        .since("6.2.0")
+        .summary("Moves an element from one list to another.")
+        .arguments(&[key("source", 0), key("destination", 1), end("wherefrom"), end("whereto")]),
+    write(LIST, "lmpop", -4, flags!(WRITE MOVABLEKEYS), lists::lmpop)
+        .keys(&[numbered(1)])
+        .since("7.0.0")
+        .complexity("O(N+M) where N is the number of keys given and M the number of elements returned")
+        .summary("Takes elements from the first of several lists that has any.")
+        .arguments(&[
             arg("numkeys", "integer"),
             key("key", 0).multiple(),
             end("where"),
             arg("count", "integer").after("COUNT").optional(),
-        ],
-        handler: Handler::Write(lists::lmpop),
-        ..BASE
-    },
-    Command {
-        name: "lpop",
-        arity: -2,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS DELETE))],
-        categories: categories!(LIST),
-        since: "1.0.0",
-        complexity: "O(N) in the number of elements returned",
-        summary: "Takes elements from the beginning of a list.",
-        group: Group::List,
-        arguments: &[key("key", 0), arg("count", "integer").optional()],
-        handler: Handler::Write(lists::lpop),
-        ..BASE
-    },
-    Command {
-        name: "lpos",
-        arity: -3,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(LIST),
-        since: "6.0.6",
-        complexity: "O(N) in the number of elements compared",
-        summary: "Returns the indices of elements that are equal to one.",
-        group: Group::List,
-        arguments: &[
+        ]),
+    write(LIST, "lpop", -2, flags!(WRITE FAST), lists::lpop)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
+        .complexity("O(N) in the number of elements returned")
+        .summary("Takes elements from the beginning of a list.")
+        .arguments(&[key("key", 0), arg("count", "integer").optional()]),
+    read(LIST, "lpos", -3, flags!(READONLY), lists::lpos)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("6.0.6")
+        .complexity("O(N) in the number of elements compared")
+        .summary("Returns the indices of elements that are equal to one.")
+        .arguments(&[
             key("key", 0),
             arg("element", "string"),
             arg("rank", "integer").after("RANK").optional(),
             arg("num-matches", "integer").after("COUNT").optional(),
             arg("len", "integer").after("MAXLEN").optional(),
-        ],
-        handler: Handler::Read(lists::lpos),
-        ..BASE
-    },
-    Command {
-        name: "lpush",
-        arity: -3,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW INSERT))],
-        categories: categories!(LIST),
-        since: "1.0.0",
-        complexity: "O(1) for each element",
-        summary: "Adds elements at the beginning of a list.",
-        group: Group::List,
-        arguments: &[key("key", 0), arg("element", "string").multiple()],
-        handler: Handler::Write(lists::lpush),
-        ..BASE
-    },
-    Command {
-        name: "lpushx",
-        arity: -3,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW INSERT))],
-        categories: categories!(LIST),
-        since: "2.2.0",
-        complexity: "O(1) for each element",
-        summary: "Adds elements at the beginning of a list that exists.",
-        group: Group::List,
-        arguments: &[key("key", 0), arg("element", "string").multiple()],
-        handler: Handler::Write(lists::lpushx),
-        ..BASE
-    },
-    Command {
-        name: "lrange",
-        arity: 4,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(LIST),
-        since: "1.0.0",
-        complexity: "O(N) in the number of elements up to the last one returned",
-        summary: "Returns a part of a list.",
-        group: Group::List,
-        arguments: &[key("key", 0), arg("start", "integer"), arg("stop", "integer")],
-        handler: Handler::Read(lists::lrange),
-        ..BASE
-    },
-    Command {
-        name: "lrem",
-        arity: 4,
-        flags: flags!(WRITE),
-        keys: &[range(1, 0, 1, key_flags!(RW DELETE))],
-        categories: categories!(LIST),
-        since: "1.0.0",
-        complexity: "O(N) in the length of the list",
-        summary: "Removes elements that are equal to one.",
-        group: Group::List,
-        arguments: &[key("key", 0), arg("count", "integer"), arg("element", "string")],
-        handler: Handler::Write(lists::lrem),
-        ..BASE
-    },
-    Command {
-        name: "lset",
-        arity: 4,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
-        categories: categories!(LIST),
-        since: "1.0.0",
-        complexity: "O(N/128) in the distance to the nearer end",
-        summary: "Replaces the element at an index of a list.",
-        group: Group::List,
-        arguments: &[key("key", 0), arg("index", "integer"), arg("element", "string")],
-        handler: Handler::Write(lists::lset),
-        ..BASE
-    },
-    Command {
-        name: "ltrim",
-        arity: 4,
-        flags: flags!(WRITE),
-        keys: &[range(1, 0, 1, key_flags!(RW DELETE))],
-        categories: categories!(LIST),
-        since: "1.0.0",
-        complexity: "O(N) in the number of elements dropped",
-        summary: "Drops the elements outside of a range of indices.",
-        group: Group::List,
-        arguments: &[key("key", 0), arg("start", "integer"), arg("stop", "integer")],
-        handler: Handler::Write(lists::ltrim),
-        ..BASE
-    },
-    Command {
-        name: "rpop",
-        arity: -2,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS DELETE))],
-        categories: categories!(LIST),
-        since: "1.0.0",
-        complexity: "O(N) in the number of elements returned",
-        summary: "Takes elements from the end of a list.",
-        group: Group::List,
-        arguments: &[key("key", 0), arg("count", "integer").optional()],
-        handler: Handler::Write(lists::rpop),
-        ..BASE
-    },
-    Command {
-        name: "rpoplpush",
-        arity: 3,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))],
-        categories: categories!(LIST),
-        since: "1.2.0",
-        summary: "Moves the last element of a list to the beginning of another.",
-        group: Group::List,
-        arguments: &[key("source", 0), key("destination", 1)],
-        handler: Handler::Write(lists::rpoplpush),
-        ..BASE
-    },
-    Command {
-        name: "rpush",
-        arity: -3,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW INSERT))],
-        categories: categories!(LIST),
-        since: "1.0.0",
-        complexity: "O(1) for each element",
-        summary: "Adds elements at the end of a list.",
-        group: Group::List,
-        arguments: &[key("key", 0), arg("element", "string").multiple()],
-        handler: Handler::Write(lists::rpush),
-        ..BASE
-    },
-    Command {
-        name: "rpushx",
-        arity: -3,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW INSERT))],
-        categories: categories!(LIST),
-        since: "2.2.0",
-        complexity: "O(1) for each element",
-        summary: "Adds elements at the end of a list that exists.",
-        group: Group::List,
-        arguments: &[key("key", 0), arg("element", "string").multiple()],
-        handler: Handler::Write(lists::rpushx),
-        ..BASE
-    },
+        ]),
+    write(LIST, "lpush", -3, flags!(WRITE DENYOOM FAST), lists::lpush)
+        .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+        .complexity("O(1) for each element")
+        .summary("Adds elements at the beginning of a list.")
+        .arguments(&[key("key", 0), arg("element", "string").multiple()]),
+    write(LIST, "lpushx", -3, flags!(WRITE DENYOOM FAST), lists::lpushx)
+        .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+        .since("2.2.0")
+        .complexity("O(1) for each element")
+        .summary("Adds elements at the beginning of a list that exists.")
+        .arguments(&[key("key", 0), arg("element", "string").multiple()]),
+    read(LIST, "lrange", 4, flags!(READONLY), lists::lrange)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .complexity("O(N) in the number of elements up to the last one returned")
+        .summary("Returns a part of a list.")
+        .arguments(&[key("key", 0), arg("start", "integer"), arg("stop", "integer")]),
+    write(LIST, "lrem", 4, flags!(WRITE), lists::lrem)
+        .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
+        .complexity("O(N) in the length of the list")
+        .summary("Removes elements that are equal to one.")
+        .arguments(&[key("key", 0), arg("count", "integer"), arg("element", "string")]),
+    write(LIST, "lset", 4, flags!(WRITE DENYOOM), lists::lset)
+        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .complexity("O(N/128) in the distance to the nearer end")
+        .summary("Replaces the element at an index of a list.")
+        .arguments(&[key("key", 0), arg("index", "integer"), arg("element", "string")]),
+    write(LIST, "ltrim", 4, flags!(WRITE), lists::ltrim)
+        .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
+        .complexity("O(N) in the number of elements dropped")
+        .summary("Drops the elements outside of a range of indices.")
+        .arguments(&[key("key", 0), arg("start", "integer"), arg("stop", "integer")]),
+    write(LIST, "rpop", -2, flags!(WRITE FAST), lists::rpop)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
+        .complexity("O(N) in the number of elements returned")
+        .summary("Takes elements from the end of a list.")
+        .arguments(&[key("key", 0), arg("count", "integer").optional()]),
+    write(LIST, "rpoplpush", 3, flags!(WRITE DENYOOM), lists::rpoplpush)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))])
+        .since("1.2.0")
+        .summary("Moves the last element of a list to the beginning of another.")
+        .arguments(&[key("source", 0), key("destination", 1)]),
+    write(LIST, "rpush", -3, flags!(WRITE DENYOOM FAST), lists::rpush)
+        .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+        .complexity("O(1) for each element")
+        .summary("Adds elements at the end of a list.")
+        .arguments(&[key("key", 0), arg("element", "string").multiple()]),
+    write(LIST, "rpushx", -3, flags!(WRITE DENYOOM FAST), lists::rpushx)
+        .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+        .since("2.2.0")
+        .complexity("O(1) for each element")
+        .summary("Adds elements at the end of a list that exists.")
+        .arguments(&[key("key", 0), arg("element", "string").multiple()]),
 ];

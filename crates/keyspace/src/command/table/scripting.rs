@@ -1,46 +1,18 @@
 //! Scripts and functions.
 
-use super::{BASE, arg, categories, flags, key, key_flags, one_of, token};
-use crate::command::{
-    BeginSearch, Command, FindKeys, Flags, Group, Handler, KeyFlags, KeySpec, ScriptPolicy, functions,
-    scripting,
-};
+use super::*;
+use crate::command::{functions, scripting};
+
+const LUA: Family = Family::new(Group::Scripting, categories!(SCRIPTING));
+const MAY_WRITE: Flags = flags!(NOSCRIPT STALE SKIP_MONITOR MAY_REPLICATE NO_MANDATORY_KEYS MOVABLEKEYS);
+const ONLY_READS: Flags = flags!(READONLY NOSCRIPT STALE SKIP_MONITOR NO_MANDATORY_KEYS MOVABLEKEYS);
 
 /// The keys of a script, counted by `numkeys`.
 const fn script_keys(flags: KeyFlags) -> KeySpec {
     KeySpec { flags, begin: BeginSearch::Index(2), find: FindKeys::KeyNum { number: 0, first: 1, step: 1 } }
 }
 
-/// Defaults for EVAL and its variants.
-const EVAL: Command = Command {
-    arity: -3,
-    flags: flags!(NOSCRIPT STALE SKIP_MONITOR MAY_REPLICATE NO_MANDATORY_KEYS MOVABLEKEYS),
-    keys: &[script_keys(key_flags!(RW ACCESS UPDATE))],
-    categories: categories!(SCRIPTING),
-    complexity: "That of the script",
-    group: Group::Scripting,
-    script: ScriptPolicy::Refused,
-    ..BASE
-};
-
-/// Defaults for the read-only variants.
-const EVAL_RO: Command = Command {
-    flags: flags!(READONLY NOSCRIPT STALE SKIP_MONITOR NO_MANDATORY_KEYS MOVABLEKEYS),
-    keys: &[script_keys(key_flags!(RO ACCESS))],
-    since: "7.0.0",
-    ..EVAL
-};
-
-/// Defaults for the subcommands of SCRIPT and FUNCTION.
-const SUB: Command = Command {
-    flags: flags!(NOSCRIPT),
-    categories: categories!(SCRIPTING),
-    group: Group::Scripting,
-    script: ScriptPolicy::Refused,
-    ..BASE
-};
-
-const FLUSH_MODE: crate::command::Argument =
+const FLUSH_MODE: Argument =
     one_of("flush-type", &[token("async", "ASYNC"), token("sync", "SYNC")]).optional();
 
 macro_rules! call_arguments {
@@ -54,253 +26,140 @@ macro_rules! call_arguments {
     };
 }
 
-pub(super) static SCRIPTING: &[Command] = &[
-    Command {
-        name: "eval",
-        since: "2.6.0",
-        summary: "Runs a script.",
-        arguments: call_arguments!("script"),
-        handler: Handler::Write(scripting::eval),
-        ..EVAL
-    },
-    Command {
-        name: "evalsha",
-        since: "2.6.0",
-        summary: "Runs a script that is known already.",
-        arguments: call_arguments!("sha1"),
-        handler: Handler::Write(scripting::evalsha),
-        ..EVAL
-    },
-    Command {
-        name: "eval_ro",
-        summary: "Runs a script that may only read.",
-        arguments: call_arguments!("script"),
-        handler: Handler::Write(scripting::eval_ro),
-        ..EVAL_RO
-    },
-    Command {
-        name: "evalsha_ro",
-        summary: "Runs a script that is known already and may only read.",
-        arguments: call_arguments!("sha1"),
-        handler: Handler::Write(scripting::evalsha_ro),
-        ..EVAL_RO
-    },
-    Command {
-        name: "fcall",
-        since: "7.0.0",
-        summary: "Calls a function.",
-        arguments: call_arguments!("function"),
-        handler: Handler::Write(functions::fcall),
-        ..EVAL
-    },
-    Command {
-        name: "fcall_ro",
-        summary: "Calls a function that only reads.",
-        arguments: call_arguments!("function"),
-        handler: Handler::Write(functions::fcall_ro),
-        ..EVAL_RO
-    },
-    Command {
-        name: "script",
-        arity: -2,
-        flags: Flags::empty(),
-        categories: BASE.categories,
-        since: "2.6.0",
-        complexity: "That of the subcommand",
-        summary: "Container of the commands about scripts.",
-        subcommands: SCRIPT,
-        script: BASE.script,
-        handler: Handler::Container,
-        ..SUB
-    },
-    Command {
-        name: "function",
-        arity: -2,
-        flags: Flags::empty(),
-        categories: BASE.categories,
-        since: "7.0.0",
-        complexity: "That of the subcommand",
-        summary: "Container of the commands about functions.",
-        subcommands: FUNCTION,
-        script: BASE.script,
-        handler: Handler::Container,
-        ..SUB
-    },
+pub(super) static COMMANDS: &[Command] = &[
+    write(LUA, "eval", -3, MAY_WRITE, scripting::eval)
+        .keys(&[script_keys(key_flags!(RW ACCESS UPDATE))])
+        .since("2.6.0")
+        .complexity("That of the script")
+        .summary("Runs a script.")
+        .arguments(call_arguments!("script")),
+    write(LUA, "evalsha", -3, MAY_WRITE, scripting::evalsha)
+        .keys(&[script_keys(key_flags!(RW ACCESS UPDATE))])
+        .since("2.6.0")
+        .complexity("That of the script")
+        .summary("Runs a script that is known already.")
+        .arguments(call_arguments!("sha1")),
+    write(LUA, "eval_ro", -3, ONLY_READS, scripting::eval_ro)
+        .keys(&[script_keys(key_flags!(RO ACCESS))])
+        .since("7.0.0")
+        .complexity("That of the script")
+        .summary("Runs a script that may only read.")
+        .arguments(call_arguments!("script")),
+    write(LUA, "evalsha_ro", -3, ONLY_READS, scripting::evalsha_ro)
+        .keys(&[script_keys(key_flags!(RO ACCESS))])
+        .since("7.0.0")
+        .complexity("That of the script")
+        .summary("Runs a script that is known already and may only read.")
+        .arguments(call_arguments!("sha1")),
+    write(LUA, "fcall", -3, MAY_WRITE, functions::fcall)
+        .keys(&[script_keys(key_flags!(RW ACCESS UPDATE))])
+        .since("7.0.0")
+        .complexity("That of the script")
+        .summary("Calls a function.")
+        .arguments(call_arguments!("function")),
+    write(LUA, "fcall_ro", -3, ONLY_READS, functions::fcall_ro)
+        .keys(&[script_keys(key_flags!(RO ACCESS))])
+        .since("7.0.0")
+        .complexity("That of the script")
+        .summary("Calls a function that only reads.")
+        .arguments(call_arguments!("function")),
+    container(LUA, "script", flags!(), SCRIPT_SUBCOMMANDS)
+        .categories(categories!())
+        .since("2.6.0")
+        .complexity("That of the subcommand")
+        .summary("Container of the commands about scripts."),
+    container(LUA, "function", flags!(), FUNCTION_SUBCOMMANDS)
+        .categories(categories!())
+        .since("7.0.0")
+        .complexity("That of the subcommand")
+        .summary("Container of the commands about functions."),
 ];
 
-static SCRIPT: &[Command] = &[
-    Command {
-        name: "script|exists",
-        arity: -3,
-        since: "2.6.0",
-        complexity: "O(N) in the number of scripts asked for",
-        summary: "Says which scripts are known.",
-        tips: &["request_policy:all_shards", "response_policy:agg_logical_and"],
-        arguments: &[arg("sha1", "string").multiple()],
-        handler: Handler::Read(scripting::script_exists),
-        ..SUB
-    },
-    Command {
-        name: "script|flush",
-        arity: -2,
-        since: "2.6.0",
-        complexity: "O(N) in the number of scripts",
-        summary: "Forgets all scripts.",
-        tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
-        arguments: &[FLUSH_MODE],
-        handler: Handler::Write(scripting::script_flush),
-        ..SUB
-    },
-    Command {
-        name: "script|help",
-        arity: 2,
-        flags: flags!(LOADING STALE),
-        since: "5.0.0",
-        summary: "Lists the subcommands.",
-        script: BASE.script,
-        handler: Handler::Connection(scripting::script_help),
-        ..SUB
-    },
-    Command {
-        name: "script|kill",
-        arity: 2,
-        flags: flags!(NOSCRIPT ALLOW_BUSY),
-        since: "2.6.0",
-        summary: "Answers that no script runs: a script ends by itself.",
-        tips: &["request_policy:all_shards", "response_policy:one_succeeded"],
-        handler: Handler::Connection(scripting::kill),
-        ..SUB
-    },
-    Command {
-        name: "script|load",
-        arity: 3,
-        flags: flags!(NOSCRIPT STALE),
-        since: "2.6.0",
-        complexity: "O(N) in the length of the script",
-        summary: "Keeps a script.",
-        tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
-        arguments: &[arg("script", "string")],
-        handler: Handler::Write(scripting::script_load),
-        ..SUB
-    },
-    Command {
-        name: "script|show",
-        level: 7,
-        arity: 3,
-        flags: flags!(NOSCRIPT STALE),
-        since: "8.0.0",
-        summary: "Returns the source of a cached script.",
-        arguments: &[arg("sha1", "string")],
-        handler: Handler::Read(scripting::script_show),
-        ..SUB
-    },
+static SCRIPT_SUBCOMMANDS: &[Command] = &[
+    read(LUA, "script|exists", -3, flags!(NOSCRIPT), scripting::script_exists)
+        .since("2.6.0")
+        .complexity("O(N) in the number of scripts asked for")
+        .summary("Says which scripts are known.")
+        .tips(&["request_policy:all_shards", "response_policy:agg_logical_and"])
+        .arguments(&[arg("sha1", "string").multiple()]),
+    write(LUA, "script|flush", -2, flags!(NOSCRIPT), scripting::script_flush)
+        .since("2.6.0")
+        .complexity("O(N) in the number of scripts")
+        .summary("Forgets all scripts.")
+        .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
+        .arguments(&[FLUSH_MODE]),
+    connection(LUA, "script|help", 2, flags!(LOADING STALE), scripting::script_help)
+        .since("5.0.0")
+        .summary("Lists the subcommands."),
+    connection(LUA, "script|kill", 2, flags!(NOSCRIPT ALLOW_BUSY), scripting::kill)
+        .since("2.6.0")
+        .summary("Answers that no script runs: a script ends by itself.")
+        .tips(&["request_policy:all_shards", "response_policy:one_succeeded"]),
+    write(LUA, "script|load", 3, flags!(NOSCRIPT STALE), scripting::script_load)
+        .since("2.6.0")
+        .complexity("O(N) in the length of the script")
+        .summary("Keeps a script.")
+        .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
+        .arguments(&[arg("script", "string")]),
+    read(LUA, "script|show", 3, flags!(NOSCRIPT STALE), scripting::script_show)
+        .level(7)
+        .since("8.0.0")
+        .summary("Returns the source of a cached script.")
+        .arguments(&[arg("sha1", "string")]),
 ];
 
-static FUNCTION: &[Command] = &[
-    Command {
-        name: "function|delete",
-        arity: 3,
-        flags: flags!(WRITE NOSCRIPT),
-        since: "7.0.0",
-        summary: "Removes a library.",
-        tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
-        arguments: &[arg("library-name", "string")],
-        handler: Handler::Write(functions::delete),
-        ..SUB
-    },
-    Command {
-        name: "function|dump",
-        arity: 2,
-        since: "7.0.0",
-        complexity: "O(N) in the length of all libraries",
-        summary: "Returns all libraries as bytes for FUNCTION RESTORE.",
-        handler: Handler::Read(functions::dump),
-        ..SUB
-    },
-    Command {
-        name: "function|flush",
-        arity: -2,
-        flags: flags!(WRITE NOSCRIPT),
-        since: "7.0.0",
-        complexity: "O(N) in the number of libraries",
-        summary: "Removes all libraries.",
-        tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
-        arguments: &[FLUSH_MODE],
-        handler: Handler::Write(functions::flush),
-        ..SUB
-    },
-    Command {
-        name: "function|help",
-        arity: 2,
-        flags: flags!(LOADING STALE),
-        since: "7.0.0",
-        summary: "Lists the subcommands.",
-        script: BASE.script,
-        handler: Handler::Connection(functions::function_help),
-        ..SUB
-    },
-    Command {
-        name: "function|kill",
-        arity: 2,
-        flags: flags!(NOSCRIPT ALLOW_BUSY),
-        since: "7.0.0",
-        summary: "Answers that no function runs: a function ends by itself.",
-        tips: &["request_policy:all_shards", "response_policy:one_succeeded"],
-        handler: Handler::Connection(scripting::kill),
-        ..SUB
-    },
-    Command {
-        name: "function|list",
-        arity: -2,
-        since: "7.0.0",
-        complexity: "O(N) in the number of functions",
-        summary: "Lists libraries and their functions.",
-        tips: &["nondeterministic_output_order"],
-        arguments: &[
+static FUNCTION_SUBCOMMANDS: &[Command] = &[
+    write(LUA, "function|delete", 3, flags!(WRITE NOSCRIPT), functions::delete)
+        .since("7.0.0")
+        .summary("Removes a library.")
+        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
+        .arguments(&[arg("library-name", "string")]),
+    read(LUA, "function|dump", 2, flags!(NOSCRIPT), functions::dump)
+        .since("7.0.0")
+        .complexity("O(N) in the length of all libraries")
+        .summary("Returns all libraries as bytes for FUNCTION RESTORE."),
+    write(LUA, "function|flush", -2, flags!(WRITE NOSCRIPT), functions::flush)
+        .since("7.0.0")
+        .complexity("O(N) in the number of libraries")
+        .summary("Removes all libraries.")
+        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
+        .arguments(&[FLUSH_MODE]),
+    connection(LUA, "function|help", 2, flags!(LOADING STALE), functions::function_help)
+        .since("7.0.0")
+        .summary("Lists the subcommands."),
+    connection(LUA, "function|kill", 2, flags!(NOSCRIPT ALLOW_BUSY), scripting::kill)
+        .since("7.0.0")
+        .summary("Answers that no function runs: a function ends by itself.")
+        .tips(&["request_policy:all_shards", "response_policy:one_succeeded"]),
+    read(LUA, "function|list", -2, flags!(NOSCRIPT), functions::list)
+        .since("7.0.0")
+        .complexity("O(N) in the number of functions")
+        .summary("Lists libraries and their functions.")
+        .tips(&["nondeterministic_output_order"])
+        .arguments(&[
             arg("library-name-pattern", "string").after("LIBRARYNAME").optional(),
             token("withcode", "WITHCODE").optional(),
-        ],
-        handler: Handler::Read(functions::list),
-        ..SUB
-    },
-    Command {
-        name: "function|load",
-        arity: -3,
-        flags: flags!(WRITE DENYOOM NOSCRIPT),
-        since: "7.0.0",
-        summary: "Keeps a library of functions.",
-        tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
-        arguments: &[token("replace", "REPLACE").optional(), arg("function-code", "string")],
-        handler: Handler::Write(functions::load),
-        ..SUB
-    },
-    Command {
-        name: "function|restore",
-        arity: -3,
-        flags: flags!(WRITE DENYOOM NOSCRIPT),
-        since: "7.0.0",
-        complexity: "O(N) in the length of the payload",
-        summary: "Brings back the libraries of FUNCTION DUMP.",
-        tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
-        arguments: &[
+        ]),
+    write(LUA, "function|load", -3, flags!(WRITE DENYOOM NOSCRIPT), functions::load)
+        .since("7.0.0")
+        .summary("Keeps a library of functions.")
+        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
+        .arguments(&[token("replace", "REPLACE").optional(), arg("function-code", "string")]),
+    write(LUA, "function|restore", -3, flags!(WRITE DENYOOM NOSCRIPT), functions::restore)
+        .since("7.0.0")
+        .complexity("O(N) in the length of the payload")
+        .summary("Brings back the libraries of FUNCTION DUMP.")
+        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
+        .arguments(&[
             arg("serialized-value", "string"),
             one_of(
                 "policy",
                 &[token("flush", "FLUSH"), token("append", "APPEND"), token("replace", "REPLACE")],
             )
             .optional(),
-        ],
-        handler: Handler::Write(functions::restore),
-        ..SUB
-    },
-    Command {
-        name: "function|stats",
-        arity: 2,
-        flags: flags!(NOSCRIPT ALLOW_BUSY),
-        since: "7.0.0",
-        summary: "Counts libraries and functions.",
-        tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
-        handler: Handler::Read(functions::stats),
-        ..SUB
-    },
+        ]),
+    read(LUA, "function|stats", 2, flags!(NOSCRIPT ALLOW_BUSY), functions::stats)
+        .since("7.0.0")
+        .summary("Counts libraries and functions.")
+        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"]),
 ];

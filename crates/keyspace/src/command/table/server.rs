@@ -1,9 +1,14 @@
 //! Server commands.
 
-use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
-use crate::command::{Command, Group, Handler, ScriptPolicy, connection, databases, introspect};
+use super::*;
+use crate::command::{connection, databases, introspect};
 
-const FLUSH_OPTIONS: &[crate::command::Argument] = &[
+const SERVER: Family = Family::new(Group::Server, categories!());
+const COMMAND: Family = Family::new(Group::Server, categories!(CONNECTION));
+const QUORATE: Family = Family::new(Group::Cluster, categories!());
+const BEFORE_AUTH: Flags = flags!(NOSCRIPT LOADING STALE NO_AUTH NO_MULTI SKIP_MONITOR);
+
+const FLUSH_OPTIONS: &[Argument] = &[
     one_of("async", &[token("async", "ASYNC"), token("sync", "SYNC")]).optional(),
     block("range", &[arg("first-slot", "integer"), arg("last-slot", "integer")])
         .after("SLOTS")
@@ -11,674 +16,304 @@ const FLUSH_OPTIONS: &[crate::command::Argument] = &[
         .multiple(),
 ];
 
-pub(super) static SERVER: &[Command] = &[
-    Command {
-        name: "bgrewriteaof",
-        arity: 1,
-        flags: flags!(ADMIN NOSCRIPT NO_ASYNC_LOADING),
-        since: "1.0.0",
-        summary: "Has the node write a snapshot, which replaces the beginning of its log.",
-        group: Group::Server,
-        script: ScriptPolicy::Refused,
-        handler: Handler::Session,
-        ..BASE
-    },
-    Command {
-        name: "bgsave",
-        arity: -1,
-        flags: flags!(ADMIN NOSCRIPT NO_ASYNC_LOADING),
-        since: "1.0.0",
-        summary: "Has the node write a snapshot.",
-        group: Group::Server,
-        arguments: &[token("schedule", "SCHEDULE").optional()],
-        script: ScriptPolicy::Refused,
-        handler: Handler::Session,
-        ..BASE
-    },
-    Command {
-        name: "command",
-        arity: -1,
-        flags: flags!(LOADING STALE),
-        categories: categories!(CONNECTION),
-        since: "2.8.13",
-        complexity: "O(N) in the number of commands",
-        summary: "Describes all commands.",
-        group: Group::Server,
-        tips: &["nondeterministic_output_order"],
-        subcommands: &[
-            Command {
-                name: "command|count",
-                arity: 2,
-                flags: flags!(LOADING STALE),
-                categories: categories!(CONNECTION),
-                since: "2.8.13",
-                summary: "Counts the commands.",
-                group: Group::Server,
-                handler: Handler::Connection(introspect::command_count),
-                ..BASE
-            },
-            Command {
-                name: "command|docs",
-                arity: -2,
-                flags: flags!(LOADING STALE),
-                categories: categories!(CONNECTION),
-                since: "7.0.0",
-                complexity: "O(N) in the number of commands asked for",
-                summary: "Documents commands.",
-                group: Group::Server,
-                tips: &["nondeterministic_output_order"],
-                arguments: &[arg("command-name", "string").optional().multiple()],
-                handler: Handler::Connection(introspect::command_docs),
-                ..BASE
-            },
-            Command {
-                name: "command|getkeys",
-                arity: -3,
-                flags: flags!(LOADING STALE),
-                categories: categories!(CONNECTION),
-                since: "2.8.13",
-                complexity: "O(N) in the number of arguments",
-                summary: "Names the keys of a command line.",
-                group: Group::Server,
-                handler: Handler::Connection(introspect::command_getkeys),
-                ..BASE
-            },
-            Command {
-                name: "command|getkeysandflags",
-                arity: -3,
-                flags: flags!(LOADING STALE),
-                categories: categories!(CONNECTION),
-                since: "7.0.0",
-                complexity: "O(N) in the number of arguments",
-                summary: "Names the keys of a command line and what becomes of them.",
-                group: Group::Server,
-                handler: Handler::Connection(introspect::command_getkeysandflags),
-                ..BASE
-            },
-            Command {
-                name: "command|help",
-                arity: 2,
-                flags: flags!(LOADING STALE),
-                categories: categories!(CONNECTION),
-                since: "5.0.0",
-                summary: "Lists the subcommands.",
-                group: Group::Server,
-                handler: Handler::Connection(introspect::command_help),
-                ..BASE
-            },
-            Command {
-                name: "command|info",
-                arity: -2,
-                flags: flags!(LOADING STALE),
-                categories: categories!(CONNECTION),
-                since: "2.8.13",
-                complexity: "O(N) in the number of commands asked for",
-                summary: "Describes commands.",
-                group: Group::Server,
-                tips: &["nondeterministic_output_order"],
-                arguments: &[arg("command-name", "string").optional().multiple()],
-                handler: Handler::Connection(introspect::command_info),
-                ..BASE
-            },
-            Command {
-                name: "command|list",
-                arity: -2,
-                flags: flags!(LOADING STALE),
-                categories: categories!(CONNECTION),
-                since: "7.0.0",
-                complexity: "O(N) in the number of commands",
-                summary: "Lists the names of commands.",
-                group: Group::Server,
-                tips: &["nondeterministic_output_order"],
-                arguments: &[one_of(
-                    "filterby",
-                    &[
-                        arg("module-name", "string").after("MODULE"),
-                        arg("category", "string").after("ACLCAT"),
-                        arg("pattern", "pattern").after("PATTERN"),
-                    ],
-                )
-                .after("FILTERBY")
-                .optional()],
-                handler: Handler::Connection(introspect::command_list),
-                ..BASE
-            },
-        ],
-        handler: Handler::Connection(introspect::command),
-        ..BASE
-    },
-    Command {
-        name: "config",
-        arity: -2,
-        since: "2.0.0",
-        summary: "Container for commands about parameters.",
-        group: Group::Server,
-        subcommands: &[
-            Command {
-                name: "config|get",
-                arity: -3,
-                flags: flags!(ADMIN NOSCRIPT LOADING STALE),
-                since: "2.0.0",
-                complexity: "O(N) in the number of parameters named",
-                summary: "Returns parameters.",
-                group: Group::Server,
-                arguments: &[block("parameter", &[arg("parameter", "string")]).multiple()],
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "config|help",
-                arity: 2,
-                flags: flags!(LOADING STALE),
-                since: "5.0.0",
-                summary: "Lists the subcommands.",
-                group: Group::Server,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "config|resetstat",
-                arity: 2,
-                flags: flags!(ADMIN NOSCRIPT LOADING STALE),
-                since: "2.0.0",
-                summary: "Sets the statistics back to zero.",
-                group: Group::Server,
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "config|rewrite",
-                arity: 2,
-                flags: flags!(ADMIN NOSCRIPT LOADING STALE),
-                since: "2.8.0",
-                summary: "Writes the parameters into the configuration file.",
-                group: Group::Server,
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "config|set",
-                arity: -4,
-                flags: flags!(ADMIN NOSCRIPT LOADING STALE),
-                since: "2.0.0",
-                complexity: "O(N) in the number of parameters",
-                summary: "Sets parameters.",
-                group: Group::Server,
-                tips: &["request_policy:all_nodes", "response_policy:all_succeeded"],
-                arguments: &[block("parameter_value", &[arg("parameter", "string"), arg("value", "string")])
-                    .multiple()],
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-        ],
-        handler: Handler::Container,
-        ..BASE
-    },
-    Command {
-        name: "dbsize",
-        arity: 1,
-        flags: flags!(READONLY FAST),
-        categories: categories!(KEYSPACE),
-        since: "1.0.0",
-        summary: "Counts the keys of the database.",
-        group: Group::Server,
-        tips: &["request_policy:all_shards", "response_policy:agg_sum"],
-        handler: Handler::Read(databases::dbsize),
-        ..BASE
-    },
-    Command {
-        name: "flushall",
-        arity: -1,
-        flags: flags!(WRITE),
-        categories: categories!(KEYSPACE DANGEROUS),
-        since: "1.0.0",
-        summary: "Removes all keys of all databases.",
-        group: Group::Server,
-        tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
-        arguments: FLUSH_OPTIONS,
-        handler: Handler::Write(databases::flushall),
-        ..BASE
-    },
-    Command {
-        name: "flushdb",
-        arity: -1,
-        flags: flags!(WRITE),
-        categories: categories!(KEYSPACE DANGEROUS),
-        since: "1.0.0",
-        summary: "Removes all keys of the database.",
-        group: Group::Server,
-        tips: &["request_policy:all_shards", "response_policy:all_succeeded"],
-        arguments: FLUSH_OPTIONS,
-        handler: Handler::Write(databases::flushdb),
-        ..BASE
-    },
-    Command {
-        name: "info",
-        arity: -1,
-        flags: flags!(LOADING STALE),
-        categories: categories!(DANGEROUS),
-        since: "1.0.0",
-        summary: "Tells how the server fares.",
-        group: Group::Server,
-        tips: &["nondeterministic_output", "request_policy:all_shards", "response_policy:special"],
-        arguments: &[arg("section", "string").optional().multiple()],
-        handler: Handler::Session,
-        ..BASE
-    },
-    Command {
-        name: "lastsave",
-        arity: 1,
-        flags: flags!(LOADING STALE FAST),
-        categories: categories!(ADMIN DANGEROUS),
-        since: "1.0.0",
-        summary: "Tells when the node has last finished a snapshot.",
-        group: Group::Server,
-        tips: &["nondeterministic_output"],
-        handler: Handler::Session,
-        ..BASE
-    },
-    Command {
-        name: "quorate",
-        arity: -2,
-        since: "7.2.0",
-        summary: "Container for what Redis does not have.",
-        group: Group::Server,
-        subcommands: &[
-            Command {
-                name: "quorate|backup",
-                level: 6,
-                arity: -3,
-                flags: flags!(ADMIN NOSCRIPT),
-                since: "7.2.0",
-                summary: "Hands a snapshot, or the log, out for a backup.",
-                group: Group::Cluster,
-                arguments: &[arg("argument", "string").multiple()],
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "quorate|digest",
-                arity: -2,
-                flags: flags!(LOADING STALE NOSCRIPT),
-                since: "7.2.0",
-                summary: "Tells the digests of the state.",
-                group: Group::Cluster,
-                arguments: &[arg("argument", "string").optional().multiple()],
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "quorate|failover",
-                arity: -2,
-                flags: flags!(ADMIN NOSCRIPT LOADING STALE),
-                since: "7.2.0",
-                summary: "Hands leadership over.",
-                group: Group::Cluster,
-                arguments: &[arg("node-id", "integer").optional()],
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "quorate|help",
-                arity: 2,
-                flags: flags!(LOADING STALE),
-                since: "7.2.0",
-                summary: "Lists the subcommands.",
-                group: Group::Cluster,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "quorate|hotkeys",
-                level: 6,
-                arity: -2,
-                arguments: &[arg("count", "integer").optional()],
-                flags: flags!(ADMIN NOSCRIPT LOADING STALE),
-                since: "7.2.0",
-                summary: "Lists the keys that are used most, at all nodes together.",
-                group: Group::Cluster,
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "quorate|hotslots",
-                level: 6,
-                arity: -2,
-                arguments: &[arg("count", "integer").optional()],
-                flags: flags!(ADMIN NOSCRIPT LOADING STALE),
-                since: "7.2.0",
-                summary: "Lists the slots that are used most, at all nodes together.",
-                group: Group::Cluster,
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "quorate|node",
-                arity: -2,
-                flags: flags!(ADMIN NOSCRIPT LOADING STALE),
-                since: "7.2.0",
-                summary: "Lists, promotes, drains and removes nodes.",
-                group: Group::Cluster,
-                arguments: &[arg("argument", "string").optional().multiple()],
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "quorate|rebalance",
-                level: 6,
-                arity: -2,
-                arguments: &[arg("argument", "string").optional().multiple()],
-                flags: flags!(ADMIN NOSCRIPT LOADING STALE),
-                since: "7.2.0",
-                summary: "Gives all shards equal shares; plans that, tells how far it is, or cancels it.",
-                group: Group::Cluster,
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "quorate|load",
-                level: 7,
-                arity: 5,
-                flags: flags!(ADMIN NOSCRIPT),
-                since: "7.2.0",
-                summary: "Stores a chunk of the keys that quorate restore --keys-to has written.",
-                group: Group::Cluster,
-                arguments: &[arg("restore-id", "string"), arg("number", "integer"), arg("chunk", "string")],
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "quorate|recover",
-                level: 7,
-                arity: -2,
-                flags: flags!(ADMIN NOSCRIPT LOADING STALE),
-                since: "7.2.0",
-                summary: "Lists the logs that have lost their majority; ACCEPT-LOSS continues them without the lost nodes.",
-                group: Group::Cluster,
-                arguments: &[
-                    token("accept-loss", "ACCEPT-LOSS").optional(),
-                    arg("node-id", "integer").optional().multiple(),
-                ],
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "quorate|via",
-                level: 6,
-                arity: 3,
-                arguments: &[arg("local-or-remote", "string")],
-                flags: flags!(NOSCRIPT LOADING STALE NO_AUTH NO_MULTI SKIP_MONITOR),
-                since: "7.2.0",
-                summary: "Says that this connection is that of a proxy's client.",
-                group: Group::Cluster,
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "quorate|link",
-                level: 7,
-                arity: -3,
-                arguments: &[arg("request", "string").multiple()],
-                flags: flags!(NOSCRIPT LOADING STALE NO_AUTH NO_MULTI SKIP_MONITOR SKIP_SLOWLOG),
-                since: "7.2.0",
-                summary: "Carries the requests of another active-active region, which must prove region-secret first.",
-                group: Group::Cluster,
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "quorate|position",
-                level: 6,
-                arity: -2,
-                arguments: &[arg("position", "string").optional()],
-                flags: flags!(NOSCRIPT LOADING STALE NO_AUTH NO_MULTI SKIP_MONITOR),
-                since: "7.2.0",
-                summary: "Tells how far this node is, once it is as far as another one.",
-                group: Group::Cluster,
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "quorate|snapshot",
-                level: 7,
-                arity: -2,
-                arguments: &[one_of(
-                    "moment",
-                    &[token("end", "END"), block("at", &[token("at", "AT"), arg("time", "string")])],
-                )
-                .optional()],
-                flags: flags!(NOSCRIPT),
-                since: "7.2.0",
-                summary: "Makes this connection read the whole database as it is now or was at a time, until END.",
-                group: Group::Cluster,
-                script: ScriptPolicy::Refused,
-                ..BASE
-            },
-            Command {
-                name: "quorate|at",
-                level: 7,
-                arity: -4,
-                arguments: &[
-                    arg("time", "string"),
-                    arg("command", "string"),
-                    arg("arg", "string").optional().multiple(),
-                ],
-                flags: flags!(NOSCRIPT),
-                since: "7.2.0",
-                summary: "Executes a read-only command on the database as it was at a time.",
-                group: Group::Cluster,
-                script: ScriptPolicy::Refused,
-                ..BASE
-            },
-            Command {
-                name: "quorate|history",
-                level: 7,
-                arity: -3,
-                keys: &[range(2, 0, 1, key_flags!(RO ACCESS))],
-                arguments: &[
-                    key("key", 0),
-                    block("count", &[token("count", "COUNT"), arg("count", "integer")]).optional(),
-                ],
-                flags: flags!(ADMIN NOSCRIPT),
-                since: "7.2.0",
-                summary: "Lists the recent changes of a key: when, by which user and by which command.",
-                group: Group::Cluster,
-                script: ScriptPolicy::Refused,
-                ..BASE
-            },
-            Command {
-                name: "quorate|region",
-                level: 7,
-                arity: -2,
-                arguments: &[one_of(
-                    "action",
-                    &[
-                        block("switch", &[token("switch", "SWITCH"), arg("region", "string")]),
-                        token("status", "STATUS"),
-                        block("join", &[token("join", "JOIN"), arg("address", "string").multiple()]),
-                        token("leave", "LEAVE"),
-                        block(
-                            "writers",
-                            &[
-                                token("writers", "WRITERS"),
-                                arg("prefix", "string").optional(),
-                                arg("region", "string").optional().multiple(),
-                            ],
-                        ),
-                        block(
-                            "conflicts",
-                            &[
-                                token("conflicts", "CONFLICTS"),
-                                arg("id", "integer").after("FROM").optional(),
-                                arg("pattern", "pattern").after("MATCH").optional(),
-                                arg("count", "integer").after("COUNT").optional(),
-                            ],
-                        ),
-                        block(
-                            "takeover",
-                            &[token("takeover", "TAKEOVER"), arg("region", "string").multiple()],
-                        ),
-                        block("remove", &[token("remove", "REMOVE"), arg("region", "string")]),
-                        block(
-                            "wait",
-                            &[token("wait", "WAIT"), arg("numregions", "integer"), arg("timeout", "integer")],
-                        ),
-                    ],
-                )
-                .optional()],
-                flags: flags!(NOSCRIPT LOADING STALE),
-                since: "7.2.0",
-                summary: "Lists the regions, their lag and their conflicts; changes the regions or their writers; or waits until other regions have a write.",
-                group: Group::Cluster,
-                script: ScriptPolicy::Refused,
-                ..BASE
-            },
-            Command {
-                name: "quorate|redirect",
-                level: 6,
-                arity: 3,
-                arguments: &[arg("on-or-off", "string")],
-                flags: flags!(NOSCRIPT LOADING STALE),
-                since: "7.2.0",
-                summary: "Has this connection sent to the leaders of its keys by MOVED, or not.",
-                group: Group::Cluster,
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "quorate|shards",
-                level: 6,
-                arity: -2,
-                arguments: &[arg("count", "integer").optional()],
-                flags: flags!(NOSCRIPT LOADING STALE),
-                since: "7.2.0",
-                summary: "Lists the shards: slots, leader, keys, bytes, commands a second; or sets their number.",
-                group: Group::Cluster,
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "quorate|slots",
-                level: 6,
-                arity: -2,
-                arguments: &[arg("argument", "string").optional().multiple()],
-                flags: flags!(ADMIN NOSCRIPT LOADING STALE),
-                since: "7.2.0",
-                summary: "Lists which shard has which slots and ranges of keys, or moves some.",
-                group: Group::Cluster,
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "quorate|status",
-                arity: -2,
-                flags: flags!(LOADING STALE NOSCRIPT),
-                since: "7.2.0",
-                summary: "Tells the state of the shard's replicas.",
-                group: Group::Cluster,
-                arguments: &[arg("argument", "string").optional().multiple()],
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-            Command {
-                name: "quorate|upgrade",
-                level: 6,
-                arity: -2,
-                flags: flags!(ADMIN NOSCRIPT LOADING STALE),
-                since: "7.2.0",
-                summary: "Tells the level in force and which comes next; NOW brings it into force.",
-                group: Group::Cluster,
-                arguments: &[token("now", "NOW").optional()],
-                script: ScriptPolicy::Refused,
-                handler: Handler::Session,
-                ..BASE
-            },
-        ],
-        handler: Handler::Container,
-        ..BASE
-    },
-    Command {
-        name: "role",
-        arity: 1,
-        flags: flags!(NOSCRIPT LOADING STALE FAST),
-        categories: categories!(DANGEROUS ADMIN),
-        since: "2.8.12",
-        summary: "Tells the part this node plays in replication.",
-        group: Group::Server,
-        script: ScriptPolicy::Refused,
-        handler: Handler::Session,
-        ..BASE
-    },
-    Command {
-        name: "save",
-        arity: 1,
-        flags: flags!(ADMIN NOSCRIPT NO_ASYNC_LOADING NO_MULTI),
-        since: "1.0.0",
-        complexity: "O(N) in the size of the state",
-        summary: "Has the node write a snapshot, and waits for it.",
-        group: Group::Server,
-        script: ScriptPolicy::Refused,
-        handler: Handler::Session,
-        ..BASE
-    },
-    Command {
-        name: "shutdown",
-        arity: -1,
-        flags: flags!(ADMIN NOSCRIPT LOADING STALE NO_MULTI ALLOW_BUSY),
-        since: "1.0.0",
-        summary: "Stops the node after handing over its leadership.",
-        group: Group::Server,
-        arguments: &[
+pub(super) static COMMANDS: &[Command] = &[
+    session(SERVER, "bgrewriteaof", 1, flags!(ADMIN NOSCRIPT NO_ASYNC_LOADING))
+        .summary("Has the node write a snapshot, which replaces the beginning of its log."),
+    session(SERVER, "bgsave", -1, flags!(ADMIN NOSCRIPT NO_ASYNC_LOADING))
+        .summary("Has the node write a snapshot.")
+        .arguments(&[token("schedule", "SCHEDULE").optional()]),
+    connection(COMMAND, "command", -1, flags!(LOADING STALE), introspect::command)
+        .subcommands(COMMAND_SUBCOMMANDS)
+        .since("2.8.13")
+        .complexity("O(N) in the number of commands")
+        .summary("Describes all commands.")
+        .tips(&["nondeterministic_output_order"]),
+    container(SERVER, "config", flags!(), CONFIG_SUBCOMMANDS)
+        .since("2.0.0")
+        .summary("Container for commands about parameters."),
+    read(SERVER, "dbsize", 1, flags!(READONLY FAST), databases::dbsize)
+        .categories(categories!(KEYSPACE))
+        .summary("Counts the keys of the database.")
+        .tips(&["request_policy:all_shards", "response_policy:agg_sum"]),
+    write(SERVER, "flushall", -1, flags!(WRITE), databases::flushall)
+        .categories(categories!(KEYSPACE DANGEROUS))
+        .summary("Removes all keys of all databases.")
+        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
+        .arguments(FLUSH_OPTIONS),
+    write(SERVER, "flushdb", -1, flags!(WRITE), databases::flushdb)
+        .categories(categories!(KEYSPACE DANGEROUS))
+        .summary("Removes all keys of the database.")
+        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
+        .arguments(FLUSH_OPTIONS),
+    session(SERVER, "info", -1, flags!(LOADING STALE))
+        .categories(categories!(DANGEROUS))
+        .summary("Tells how the server fares.")
+        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
+        .arguments(&[arg("section", "string").optional().multiple()]),
+    session(SERVER, "lastsave", 1, flags!(LOADING STALE FAST))
+        .categories(categories!(ADMIN DANGEROUS))
+        .summary("Tells when the node has last finished a snapshot.")
+        .tips(&["nondeterministic_output"]),
+    container(SERVER, "quorate", flags!(), QUORATE_SUBCOMMANDS)
+        .since("7.2.0")
+        .summary("Container for what Redis does not have."),
+    session(SERVER, "role", 1, flags!(NOSCRIPT LOADING STALE FAST))
+        .categories(categories!(DANGEROUS ADMIN))
+        .since("2.8.12")
+        .summary("Tells the part this node plays in replication."),
+    session(SERVER, "save", 1, flags!(ADMIN NOSCRIPT NO_ASYNC_LOADING NO_MULTI))
+        .complexity("O(N) in the size of the state")
+        .summary("Has the node write a snapshot, and waits for it."),
+    session(SERVER, "shutdown", -1, flags!(ADMIN NOSCRIPT LOADING STALE NO_MULTI ALLOW_BUSY))
+        .summary("Stops the node after handing over its leadership.")
+        .arguments(&[
             one_of("nosave_save", &[token("nosave", "NOSAVE"), token("save", "SAVE")]).optional(),
             token("now", "NOW").optional(),
             token("force", "FORCE").optional(),
             token("abort", "ABORT").optional(),
-        ],
-        script: ScriptPolicy::Refused,
-        handler: Handler::Session,
-        ..BASE
-    },
-    Command {
-        name: "swapdb",
-        arity: 3,
-        flags: flags!(WRITE FAST),
-        categories: categories!(KEYSPACE DANGEROUS),
-        since: "4.0.0",
-        summary: "Exchanges two databases.",
-        group: Group::Server,
-        arguments: &[arg("index1", "integer"), arg("index2", "integer")],
-        handler: Handler::Write(databases::swapdb),
-        ..BASE
-    },
-    Command {
-        name: "time",
-        arity: 1,
-        flags: flags!(LOADING STALE FAST),
-        since: "2.6.0",
-        summary: "Tells the server's time.",
-        group: Group::Server,
-        tips: &["nondeterministic_output"],
-        handler: Handler::Connection(connection::time),
-        ..BASE
-    },
+        ]),
+    write(SERVER, "swapdb", 3, flags!(WRITE FAST), databases::swapdb)
+        .categories(categories!(KEYSPACE DANGEROUS))
+        .since("4.0.0")
+        .summary("Exchanges two databases.")
+        .arguments(&[arg("index1", "integer"), arg("index2", "integer")]),
+    connection(SERVER, "time", 1, flags!(LOADING STALE FAST), connection::time)
+        .since("2.6.0")
+        .summary("Tells the server's time.")
+        .tips(&["nondeterministic_output"]),
+];
+
+static COMMAND_SUBCOMMANDS: &[Command] = &[
+    connection(COMMAND, "command|count", 2, flags!(LOADING STALE), introspect::command_count)
+        .since("2.8.13")
+        .summary("Counts the commands."),
+    connection(COMMAND, "command|docs", -2, flags!(LOADING STALE), introspect::command_docs)
+        .since("7.0.0")
+        .complexity("O(N) in the number of commands asked for")
+        .summary("Documents commands.")
+        .tips(&["nondeterministic_output_order"])
+        .arguments(&[arg("command-name", "string").optional().multiple()]),
+    connection(COMMAND, "command|getkeys", -3, flags!(LOADING STALE), introspect::command_getkeys)
+        .since("2.8.13")
+        .complexity("O(N) in the number of arguments")
+        .summary("Names the keys of a command line."),
+    connection(
+        COMMAND,
+        "command|getkeysandflags",
+        -3,
+        flags!(LOADING STALE),
+        introspect::command_getkeysandflags,
+    )
+    .since("7.0.0")
+    .complexity("O(N) in the number of arguments")
+    .summary("Names the keys of a command line and what becomes of them."),
+    connection(COMMAND, "command|help", 2, flags!(LOADING STALE), introspect::command_help)
+        .since("5.0.0")
+        .summary("Lists the subcommands."),
+    connection(COMMAND, "command|info", -2, flags!(LOADING STALE), introspect::command_info)
+        .since("2.8.13")
+        .complexity("O(N) in the number of commands asked for")
+        .summary("Describes commands.")
+        .tips(&["nondeterministic_output_order"])
+        .arguments(&[arg("command-name", "string").optional().multiple()]),
+    connection(COMMAND, "command|list", -2, flags!(LOADING STALE), introspect::command_list)
+        .since("7.0.0")
+        .complexity("O(N) in the number of commands")
+        .summary("Lists the names of commands.")
+        .tips(&["nondeterministic_output_order"])
+        .arguments(&[one_of(
+            "filterby",
+            &[
+                arg("module-name", "string").after("MODULE"),
+                arg("category", "string").after("ACLCAT"),
+                arg("pattern", "pattern").after("PATTERN"),
+            ],
+        )
+        .after("FILTERBY")
+        .optional()]),
+];
+
+static CONFIG_SUBCOMMANDS: &[Command] = &[
+    session(SERVER, "config|get", -3, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .since("2.0.0")
+        .complexity("O(N) in the number of parameters named")
+        .summary("Returns parameters.")
+        .arguments(&[block("parameter", &[arg("parameter", "string")]).multiple()]),
+    session(SERVER, "config|help", 2, flags!(LOADING STALE)).since("5.0.0").summary("Lists the subcommands."),
+    session(SERVER, "config|resetstat", 2, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .since("2.0.0")
+        .summary("Sets the statistics back to zero."),
+    session(SERVER, "config|rewrite", 2, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .since("2.8.0")
+        .summary("Writes the parameters into the configuration file."),
+    session(SERVER, "config|set", -4, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .since("2.0.0")
+        .complexity("O(N) in the number of parameters")
+        .summary("Sets parameters.")
+        .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
+        .arguments(&[
+            block("parameter_value", &[arg("parameter", "string"), arg("value", "string")]).multiple()
+        ]),
+];
+
+static QUORATE_SUBCOMMANDS: &[Command] = &[
+    session(QUORATE, "quorate|backup", -3, flags!(ADMIN NOSCRIPT))
+        .level(6)
+        .since("7.2.0")
+        .summary("Hands a snapshot, or the log, out for a backup.")
+        .arguments(&[arg("argument", "string").multiple()]),
+    session(QUORATE, "quorate|digest", -2, flags!(LOADING STALE NOSCRIPT))
+        .since("7.2.0")
+        .summary("Tells the digests of the state.")
+        .arguments(&[arg("argument", "string").optional().multiple()]),
+    session(QUORATE, "quorate|failover", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .since("7.2.0")
+        .summary("Hands leadership over.")
+        .arguments(&[arg("node-id", "integer").optional()]),
+    session(QUORATE, "quorate|help", 2, flags!(LOADING STALE))
+        .since("7.2.0")
+        .summary("Lists the subcommands."),
+    session(QUORATE, "quorate|hotkeys", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .level(6)
+        .since("7.2.0")
+        .summary("Lists the keys that are used most, at all nodes together.")
+        .arguments(&[arg("count", "integer").optional()]),
+    session(QUORATE, "quorate|hotslots", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .level(6)
+        .since("7.2.0")
+        .summary("Lists the slots that are used most, at all nodes together.")
+        .arguments(&[arg("count", "integer").optional()]),
+    session(QUORATE, "quorate|node", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .since("7.2.0")
+        .summary("Lists, promotes, drains and removes nodes.")
+        .arguments(&[arg("argument", "string").optional().multiple()]),
+    session(QUORATE, "quorate|rebalance", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .level(6)
+        .since("7.2.0")
+        .summary("Gives all shards equal shares; plans that, tells how far it is, or cancels it.")
+        .arguments(&[arg("argument", "string").optional().multiple()]),
+    session(QUORATE, "quorate|load", 5, flags!(ADMIN NOSCRIPT))
+        .level(7)
+        .since("7.2.0")
+        .summary("Stores a chunk of the keys that quorate restore --keys-to has written.")
+        .arguments(&[arg("restore-id", "string"), arg("number", "integer"), arg("chunk", "string")]),
+    session(QUORATE, "quorate|recover", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .level(7)
+        .since("7.2.0")
+        .summary(
+            "Lists the logs that have lost their majority; ACCEPT-LOSS continues them without the lost \
+             nodes.",
+        )
+        .arguments(&[
+            token("accept-loss", "ACCEPT-LOSS").optional(),
+            arg("node-id", "integer").optional().multiple(),
+        ]),
+    session(QUORATE, "quorate|via", 3, BEFORE_AUTH)
+        .level(6)
+        .since("7.2.0")
+        .summary("Says that this connection is that of a proxy's client.")
+        .arguments(&[arg("local-or-remote", "string")]),
+    session(QUORATE, "quorate|link", -3, BEFORE_AUTH.union(Flags::SKIP_SLOWLOG))
+        .level(7)
+        .since("7.2.0")
+        .summary(
+            "Carries the requests of another active-active region, which must prove region-secret first.",
+        )
+        .arguments(&[arg("request", "string").multiple()]),
+    session(QUORATE, "quorate|position", -2, BEFORE_AUTH)
+        .level(6)
+        .since("7.2.0")
+        .summary("Tells how far this node is, once it is as far as another one.")
+        .arguments(&[arg("position", "string").optional()]),
+    session(QUORATE, "quorate|snapshot", -2, flags!(NOSCRIPT))
+        .level(7)
+        .since("7.2.0")
+        .summary("Makes this connection read the whole database as it is now or was at a time, until END.")
+        .arguments(&[one_of(
+            "moment",
+            &[token("end", "END"), block("at", &[token("at", "AT"), arg("time", "string")])],
+        )
+        .optional()]),
+    session(QUORATE, "quorate|at", -4, flags!(NOSCRIPT))
+        .level(7)
+        .since("7.2.0")
+        .summary("Executes a read-only command on the database as it was at a time.")
+        .arguments(&[
+            arg("time", "string"),
+            arg("command", "string"),
+            arg("arg", "string").optional().multiple(),
+        ]),
+    session(QUORATE, "quorate|history", -3, flags!(ADMIN NOSCRIPT))
+        .level(7)
+        .keys(&[range(2, 0, 1, key_flags!(RO ACCESS))])
+        .since("7.2.0")
+        .summary("Lists the recent changes of a key: when, by which user and by which command.")
+        .arguments(&[
+            key("key", 0),
+            block("count", &[token("count", "COUNT"), arg("count", "integer")]).optional(),
+        ]),
+    session(QUORATE, "quorate|region", -2, flags!(NOSCRIPT LOADING STALE))
+        .level(7)
+        .since("7.2.0")
+        .summary(
+            "Lists the regions, their lag and their conflicts; changes the regions or their writers; or \
+             waits until other regions have a write.",
+        )
+        .arguments(&[one_of(
+            "action",
+            &[
+                block("switch", &[token("switch", "SWITCH"), arg("region", "string")]),
+                token("status", "STATUS"),
+                block("join", &[token("join", "JOIN"), arg("address", "string").multiple()]),
+                token("leave", "LEAVE"),
+                block(
+                    "writers",
+                    &[
+                        token("writers", "WRITERS"),
+                        arg("prefix", "string").optional(),
+                        arg("region", "string").optional().multiple(),
+                    ],
+                ),
+                block(
+                    "conflicts",
+                    &[
+                        token("conflicts", "CONFLICTS"),
+                        arg("id", "integer").after("FROM").optional(),
+                        arg("pattern", "pattern").after("MATCH").optional(),
+                        arg("count", "integer").after("COUNT").optional(),
+                    ],
+                ),
+                block("takeover", &[token("takeover", "TAKEOVER"), arg("region", "string").multiple()]),
+                block("remove", &[token("remove", "REMOVE"), arg("region", "string")]),
+                block(
+                    "wait",
+                    &[token("wait", "WAIT"), arg("numregions", "integer"), arg("timeout", "integer")],
+                ),
+            ],
+        )
+        .optional()]),
+    session(QUORATE, "quorate|redirect", 3, flags!(NOSCRIPT LOADING STALE))
+        .level(6)
+        .since("7.2.0")
+        .summary("Has this connection sent to the leaders of its keys by MOVED, or not.")
+        .arguments(&[arg("on-or-off", "string")]),
+    session(QUORATE, "quorate|shards", -2, flags!(NOSCRIPT LOADING STALE))
+        .level(6)
+        .since("7.2.0")
+        .summary("Lists the shards: slots, leader, keys, bytes, commands a second; or sets their number.")
+        .arguments(&[arg("count", "integer").optional()]),
+    session(QUORATE, "quorate|slots", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .level(6)
+        .since("7.2.0")
+        .summary("Lists which shard has which slots and ranges of keys, or moves some.")
+        .arguments(&[arg("argument", "string").optional().multiple()]),
+    session(QUORATE, "quorate|status", -2, flags!(LOADING STALE NOSCRIPT))
+        .since("7.2.0")
+        .summary("Tells the state of the shard's replicas.")
+        .arguments(&[arg("argument", "string").optional().multiple()]),
+    session(QUORATE, "quorate|upgrade", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .level(6)
+        .since("7.2.0")
+        .summary("Tells the level in force and which comes next; NOW brings it into force.")
+        .arguments(&[token("now", "NOW").optional()]),
 ];

@@ -1,262 +1,114 @@
 //! Sets.
 
-use super::{BASE, arg, categories, flags, key, key_flags, range};
-use crate::command::{BeginSearch, Command, FindKeys, Group, Handler, KeySpec, sets};
+use super::*;
+use crate::command::sets;
 
-pub(super) static SETS: &[Command] = &[
-    Command {
-        name: "sadd",
-        arity: -3,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW INSERT))],
-        categories: categories!(SET),
-        since: "1.0.0",
-        complexity: "O(N) in the number of members named",
-        summary: "Adds members to a set.",
-        group: Group::Set,
-        arguments: &[key("key", 0), arg("member", "string").multiple()],
-        handler: Handler::Write(sets::sadd),
-        ..BASE
-    },
-    Command {
-        name: "scard",
-        arity: 2,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO))],
-        categories: categories!(SET),
-        since: "1.0.0",
-        summary: "Tells the number of members of a set.",
-        group: Group::Set,
-        arguments: &[key("key", 0)],
-        handler: Handler::Read(sets::scard),
-        ..BASE
-    },
-    Command {
-        name: "sdiff",
-        arity: -2,
-        flags: flags!(READONLY),
-        keys: &[range(1, -1, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SET),
-        since: "1.0.0",
-        complexity: "O(N) in the number of members of all sets",
-        summary: "Returns what is in the first set and in none of the others.",
-        group: Group::Set,
-        tips: &["nondeterministic_output_order"],
-        arguments: &[key("key", 0).multiple()],
-        handler: Handler::Read(sets::sdiff),
-        ..BASE
-    },
-    Command {
-        name: "sdiffstore",
-        arity: -3,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, -1, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SET),
-        since: "1.0.0",
-        complexity: "O(N) in the number of members of all sets",
-        summary: "Stores what is in the first set and in none of the others.",
-        group: Group::Set,
-        arguments: &[key("destination", 0), key("key", 1).multiple()],
-        handler: Handler::Write(sets::sdiffstore),
-        ..BASE
-    },
-    Command {
-        name: "sinter",
-        arity: -2,
-        flags: flags!(READONLY),
-        keys: &[range(1, -1, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SET),
-        since: "1.0.0",
-        complexity: "O(N*M) for N members of the smallest of M sets, at worst",
-        summary: "Returns what is in all of the sets.",
-        group: Group::Set,
-        tips: &["nondeterministic_output_order"],
-        arguments: &[key("key", 0).multiple()],
-        handler: Handler::Read(sets::sinter),
-        ..BASE
-    },
-    Command {
-        name: "sintercard",
-        arity: -3,
-        flags: flags!(READONLY MOVABLEKEYS),
-        keys: &[KeySpec {
+const SET: Family = Family::new(Group::Set, categories!(SET));
+
+pub(super) static COMMANDS: &[Command] = &[
+    write(SET, "sadd", -3, flags!(WRITE DENYOOM FAST), sets::sadd)
+        .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+        .complexity("O(N) in the number of members named")
+        .summary("Adds members to a set.")
+        .arguments(&[key("key", 0), arg("member", "string").multiple()]),
+    read(SET, "scard", 2, flags!(READONLY FAST), sets::scard)
+        .keys(&[range(1, 0, 1, key_flags!(RO))])
+        .summary("Tells the number of members of a set.")
+        .arguments(&[key("key", 0)]),
+    read(SET, "sdiff", -2, flags!(READONLY), sets::sdiff)
+        .keys(&[range(1, -1, 1, key_flags!(RO ACCESS))])
+        .complexity("O(N) in the number of members of all sets")
+        .summary("Returns what is in the first set and in none of the others.")
+        .tips(&["nondeterministic_output_order"])
+        .arguments(&[key("key", 0).multiple()]),
+    write(SET, "sdiffstore", -3, flags!(WRITE DENYOOM), sets::sdiffstore)
+        .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, -1, 1, key_flags!(RO ACCESS))])
+        .complexity("O(N) in the number of members of all sets")
+        .summary("Stores what is in the first set and in none of the others.")
+        .arguments(&[key("destination", 0), key("key", 1).multiple()]),
+    read(SET, "sinter", -2, flags!(READONLY), sets::sinter)
+        .keys(&[range(1, -1, 1, key_flags!(RO ACCESS))])
+        .complexity("O(N*M) for N members of the smallest of M sets, at worst")
+        .summary("Returns what is in all of the sets.")
+        .tips(&["nondeterministic_output_order"])
+        .arguments(&[key("key", 0).multiple()]),
+    read(SET, "sintercard", -3, flags!(READONLY MOVABLEKEYS), sets::sintercard)
+        .keys(&[KeySpec {
             flags: key_flags!(RO ACCESS),
             begin: BeginSearch::Index(1),
             find: FindKeys::KeyNum { number: 0, first: 1, step: 1 },
-        }],
-        categories: categories!(SET),
-        since: "7.0.0",
-        complexity: "O(N*M) for N members of the smallest of M sets, at worst",
-        summary: "Tells how many members are in all of the sets.",
-        group: Group::Set,
-        arguments: &[
+        }])
+        .since("7.0.0")
+        .complexity("O(N*M) for N members of the smallest of M sets, at worst")
+        .summary("Tells how many members are in all of the sets.")
+        .arguments(&[
             arg("numkeys", "integer"),
             key("key", 0).multiple(),
             arg("limit", "integer").after("LIMIT").optional(),
-        ],
-        handler: Handler::Read(sets::sintercard),
-        ..BASE
-    },
-    Command {
-        name: "sinterstore",
-        arity: -3,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, -1, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SET),
-        since: "1.0.0",
-        complexity: "O(N*M) for N members of the smallest of M sets, at worst",
-        summary: "Stores what is in all of the sets.",
-        group: Group::Set,
-        arguments: &[key("destination", 0), key("key", 1).multiple()],
-        handler: Handler::Write(sets::sinterstore),
-        ..BASE
-    },
-    Command {
-        name: "sismember",
-        arity: 3,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO))],
-        categories: categories!(SET),
-        since: "1.0.0",
-        summary: "Tells whether something is in a set.",
-        group: Group::Set,
-        arguments: &[key("key", 0), arg("member", "string")],
-        handler: Handler::Read(sets::sismember),
-        ..BASE
-    },
-    Command {
-        name: "smembers",
-        arity: 2,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SET),
-        since: "1.0.0",
-        complexity: "O(N) in the number of members",
-        summary: "Returns all members of a set.",
-        group: Group::Set,
-        tips: &["nondeterministic_output_order"],
-        arguments: &[key("key", 0)],
-        handler: Handler::Read(sets::smembers),
-        ..BASE
-    },
-    Command {
-        name: "smismember",
-        arity: -3,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SET),
-        since: "6.2.0",
-        complexity: "O(N) in the number of members named",
-        summary: "Tells of several things whether each is in a set.",
-        group: Group::Set,
-        arguments: &[key("key", 0), arg("member", "string").multiple()],
-        handler: Handler::Read(sets::smismember),
-        ..BASE
-    },
-    Command {
-        name: "smove",
-        arity: 4,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))],
-        categories: categories!(SET),
-        since: "1.0.0",
-        summary: "Moves a member from one set to another.",
-        group: Group::Set,
-        arguments: &[key("source", 0), key("destination", 1), arg("member", "string")],
-        handler: Handler::Write(sets::smove),
-        ..BASE
-    },
-    Command {
-        name: "spop",
-        arity: -2,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS DELETE))],
-        categories: categories!(SET),
-        since: "1.0.0",
-        complexity: "O(N) in the number of members returned",
-        summary: "Takes random members out of a set.",
-        group: Group::Set,
-        tips: &["nondeterministic_output"],
-        arguments: &[key("key", 0), arg("count", "integer").optional()],
-        handler: Handler::Write(sets::spop),
-        ..BASE
-    },
-    Command {
-        name: "srandmember",
-        arity: -2,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SET),
-        since: "1.0.0",
-        complexity: "O(N) in the number of members returned",
-        summary: "Returns random members of a set.",
-        group: Group::Set,
-        tips: &["nondeterministic_output"],
-        arguments: &[key("key", 0), arg("count", "integer").optional()],
-        handler: Handler::Read(sets::srandmember),
-        ..BASE
-    },
-    Command {
-        name: "srem",
-        arity: -3,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW DELETE))],
-        categories: categories!(SET),
-        since: "1.0.0",
-        complexity: "O(N) in the number of members named",
-        summary: "Removes members from a set.",
-        group: Group::Set,
-        arguments: &[key("key", 0), arg("member", "string").multiple()],
-        handler: Handler::Write(sets::srem),
-        ..BASE
-    },
-    Command {
-        name: "sscan",
-        arity: -3,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SET),
-        since: "2.8.0",
-        complexity: "O(1) for each call; O(N) in the number of members for all calls of a scan",
-        summary: "Goes through the members of a set in portions.",
-        group: Group::Set,
-        tips: &["nondeterministic_output"],
-        arguments: &[
+        ]),
+    write(SET, "sinterstore", -3, flags!(WRITE DENYOOM), sets::sinterstore)
+        .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, -1, 1, key_flags!(RO ACCESS))])
+        .complexity("O(N*M) for N members of the smallest of M sets, at worst")
+        .summary("Stores what is in all of the sets.")
+        .arguments(&[key("destination", 0), key("key", 1).multiple()]),
+    read(SET, "sismember", 3, flags!(READONLY FAST), sets::sismember)
+        .keys(&[range(1, 0, 1, key_flags!(RO))])
+        .summary("Tells whether something is in a set.")
+        .arguments(&[key("key", 0), arg("member", "string")]),
+    read(SET, "smembers", 2, flags!(READONLY), sets::smembers)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .complexity("O(N) in the number of members")
+        .summary("Returns all members of a set.")
+        .tips(&["nondeterministic_output_order"])
+        .arguments(&[key("key", 0)]),
+    read(SET, "smismember", -3, flags!(READONLY FAST), sets::smismember)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("6.2.0")
+        .complexity("O(N) in the number of members named")
+        .summary("Tells of several things whether each is in a set.")
+        .arguments(&[key("key", 0), arg("member", "string").multiple()]),
+    write(SET, "smove", 4, flags!(WRITE FAST), sets::smove)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))])
+        .summary("Moves a member from one set to another.")
+        .arguments(&[key("source", 0), key("destination", 1), arg("member", "string")]),
+    write(SET, "spop", -2, flags!(WRITE FAST), sets::spop)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
+        .complexity("O(N) in the number of members returned")
+        .summary("Takes random members out of a set.")
+        .tips(&["nondeterministic_output"])
+        .arguments(&[key("key", 0), arg("count", "integer").optional()]),
+    read(SET, "srandmember", -2, flags!(READONLY), sets::srandmember)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .complexity("O(N) in the number of members returned")
+        .summary("Returns random members of a set.")
+        .tips(&["nondeterministic_output"])
+        .arguments(&[key("key", 0), arg("count", "integer").optional()]),
+    write(SET, "srem", -3, flags!(WRITE FAST), sets::srem)
+        .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
+        .complexity("O(N) in the number of members named")
+        .summary("Removes members from a set.")
+        .arguments(&[key("key", 0), arg("member", "string").multiple()]),
+    read(SET, "sscan", -3, flags!(READONLY), sets::sscan)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.8.0")
+        .complexity("O(1) for each call; O(N) in the number of members for all calls of a scan")
+        .summary("Goes through the members of a set in portions.")
+        .tips(&["nondeterministic_output"])
+        .arguments(&[
             key("key", 0),
             arg("cursor", "integer"),
             arg("pattern", "pattern").after("MATCH").optional(),
             arg("count", "integer").after("COUNT").optional(),
-        ],
-        handler: Handler::Read(sets::sscan),
-        ..BASE
-    },
-    Command {
-        name: "sunion",
-        arity: -2,
-        flags: flags!(READONLY),
-        keys: &[range(1, -1, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SET),
-        since: "1.0.0",
-        complexity: "O(N) in the number of members of all sets",
-        summary: "Returns what is in any of the sets.",
-        group: Group::Set,
-        tips: &["nondeterministic_output_order"],
-        arguments: &[key("key", 0).multiple()],
-        handler: Handler::Read(sets::sunion),
-        ..BASE
-    },
-    Command {
-        name: "sunionstore",
-        arity: -3,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, -1, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SET),
-        since: "1.0.0",
-        complexity: "O(N) in the number of members of all sets",
-        summary: "Stores what is in any of the sets.",
-        group: Group::Set,
-        arguments: &[key("destination", 0), key("key", 1).multiple()],
-        handler: Handler::Write(sets::sunionstore),
-        ..BASE
-    },
+        ]),
+    read(SET, "sunion", -2, flags!(READONLY), sets::sunion)
+        .keys(&[range(1, -1, 1, key_flags!(RO ACCESS))])
+        .complexity("O(N) in the number of members of all sets")
+        .summary("Returns what is in any of the sets.")
+        .tips(&["nondeterministic_output_order"])
+        .arguments(&[key("key", 0).multiple()]),
+    write(SET, "sunionstore", -3, flags!(WRITE DENYOOM), sets::sunionstore)
+        .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, -1, 1, key_flags!(RO ACCESS))])
+        .complexity("O(N) in the number of members of all sets")
+        .summary("Stores what is in any of the sets.")
+        .arguments(&[key("destination", 0), key("key", 1).multiple()]),
 ];

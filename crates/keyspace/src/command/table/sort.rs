@@ -1,9 +1,9 @@
 //! Sorting.
 
-use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
-use crate::command::{
-    Argument, ArgumentFlags, BeginSearch, Command, FindKeys, Group, Handler, KeyFlags, KeySpec, sort,
-};
+use super::*;
+use crate::command::sort;
+
+const GENERIC: Family = Family::new(Group::Generic, categories!(SET SORTEDSET LIST DANGEROUS));
 
 const BY: Argument = Argument { key_spec: Some(1), ..arg("by-pattern", "pattern").after("BY").optional() };
 const LIMIT: Argument =
@@ -21,25 +21,19 @@ const fn found(find: fn(&[&[u8]]) -> Option<usize>, flags: KeyFlags) -> KeySpec 
 /// The keys that BY and GET patterns name depend on the data, so they cannot be listed.
 const PATTERNS: KeySpec = found(|_| None, key_flags!(RO ACCESS));
 
-pub(super) static SORT: &[Command] = &[
-    Command {
-        name: "sort",
-        arity: -2,
-        flags: flags!(WRITE DENYOOM MOVABLEKEYS),
-        keys: &[
+pub(super) static COMMANDS: &[Command] = &[
+    write(GENERIC, "sort", -2, flags!(WRITE DENYOOM MOVABLEKEYS), sort::sort_any)
+        .keys(&[
             range(1, 0, 1, key_flags!(RO ACCESS)),
             PATTERNS,
             KeySpec {
                 begin: BeginSearch::CustomVersioned(sort::store_position, sort::legacy_store_position),
                 ..found(|_| None, key_flags!(OW UPDATE))
             },
-        ],
-        categories: categories!(SET SORTEDSET LIST DANGEROUS),
-        since: "1.0.0",
-        complexity: "O(N*log(N)) for N elements, O(N) if they stay in their order",
-        summary: "Returns or stores the elements of a list, a set or a sorted set in another order.",
-        group: Group::Generic,
-        arguments: &[
+        ])
+        .complexity("O(N*log(N)) for N elements, O(N) if they stay in their order")
+        .summary("Returns or stores the elements of a list, a set or a sorted set in another order.")
+        .arguments(&[
             key("key", 0),
             BY,
             LIMIT,
@@ -47,22 +41,11 @@ pub(super) static SORT: &[Command] = &[
             ORDER,
             ALPHA,
             key("destination", 2).after("STORE").optional(),
-        ],
-        handler: Handler::Write(sort::sort_any),
-        ..BASE
-    },
-    Command {
-        name: "sort_ro",
-        arity: -2,
-        flags: flags!(READONLY MOVABLEKEYS),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS)), PATTERNS],
-        categories: categories!(SET SORTEDSET LIST DANGEROUS),
-        since: "7.0.0",
-        complexity: "O(N*log(N)) for N elements, O(N) if they stay in their order",
-        summary: "Returns the elements of a list, a set or a sorted set in another order.",
-        group: Group::Generic,
-        arguments: &[key("key", 0), BY, LIMIT, GET, ORDER, ALPHA],
-        handler: Handler::Read(sort::sort_ro),
-        ..BASE
-    },
+        ]),
+    read(GENERIC, "sort_ro", -2, flags!(READONLY MOVABLEKEYS), sort::sort_ro)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS)), PATTERNS])
+        .since("7.0.0")
+        .complexity("O(N*log(N)) for N elements, O(N) if they stay in their order")
+        .summary("Returns the elements of a list, a set or a sorted set in another order.")
+        .arguments(&[key("key", 0), BY, LIMIT, GET, ORDER, ALPHA]),
 ];

@@ -1,10 +1,10 @@
 //! Sorted sets.
 
 use super::member_ttl::{EXISTENCE, MEMBERS};
-use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
-use crate::command::{
-    Argument, BeginSearch, Command, FindKeys, Group, Handler, KeyFlags, KeySpec, blocking, sorted_sets,
-};
+use super::*;
+use crate::command::{blocking, sorted_sets};
+
+const ZSET: Family = Family::new(Group::SortedSet, categories!(SORTEDSET));
 
 const WITHSCORES: Argument = token("withscores", "WITHSCORES").optional();
 const REV: Argument = token("rev", "REV").optional();
@@ -29,243 +29,136 @@ const fn numkeys(position: usize, flags: KeyFlags) -> KeySpec {
     }
 }
 
-/// Defaults for the commands that move members.
-const MOVE: Command = Command {
-    level: 6,
-    flags: flags!(WRITE DENYOOM),
-    keys: &[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW UPDATE))],
-    categories: categories!(SORTEDSET),
-    since: "8.12.0",
-    complexity: "O(log(N)) for each member that moves",
-    group: Group::SortedSet,
-    ..BASE
-};
-
-pub(super) static SORTED_SETS: &[Command] = &[
-    Command {
-        name: "bzmove",
-        arity: -5,
-        flags: flags!(WRITE DENYOOM BLOCKING),
-        summary: "Takes members from an end of a sorted set into another; waits for one if there is none.",
-        arguments: &[
+pub(super) static COMMANDS: &[Command] = &[
+    write(ZSET, "bzmove", -5, flags!(WRITE DENYOOM BLOCKING), sorted_sets::bzmove)
+        .level(6)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW UPDATE))])
+        .since("8.12.0")
+        .complexity("O(log(N)) for each member that moves")
+        .summary("Takes members from an end of a sorted set into another; waits for one if there is none.")
+        .arguments(&[
             key("source", 0),
             key("destination", 1),
             one_of("where", &[token("min", "MIN"), token("max", "MAX")]),
             arg("timeout", "double"),
             arg("count", "integer").after("COUNT").optional(),
-        ],
-        handler: Handler::Write(sorted_sets::bzmove),
-        ..MOVE
-    },
-    Command {
-        name: "bzmpop",
-        arity: -5,
-        flags: flags!(WRITE BLOCKING MOVABLEKEYS),
-        keys: &[numkeys(2, key_flags!(RW ACCESS DELETE))],
-        categories: categories!(SORTEDSET),
-        since: "7.0.0",
-        complexity: "O(K + M*log(N)) for K keys and M of N members taken",
-        summary: "Takes members from an end of the first of several sorted sets that has any; waits for some if none has.",
-        group: Group::SortedSet,
-        arguments: &[
+        ]),
+    write(ZSET, "bzmpop", -5, flags!(WRITE BLOCKING MOVABLEKEYS), blocking::sorted_sets::bzmpop)
+        .keys(&[numkeys(2, key_flags!(RW ACCESS DELETE))])
+        .since("7.0.0")
+        .complexity("O(K + M*log(N)) for K keys and M of N members taken")
+        .summary(
+            "Takes members from an end of the first of several sorted sets that has any; waits for some if \
+             none has.",
+        )
+        .arguments(&[
             arg("timeout", "double"),
             arg("numkeys", "integer"),
             key("key", 0).multiple(),
             one_of("where", &[token("min", "MIN"), token("max", "MAX")]),
             arg("count", "integer").after("COUNT").optional(),
-        ],
-        handler: Handler::Write(blocking::sorted_sets::bzmpop),
-        ..BASE
-    },
-    Command {
-        name: "bzpopmax",
-        arity: -3,
-        flags: flags!(WRITE BLOCKING FAST),
-        keys: &[range(1, -2, 1, key_flags!(RW ACCESS DELETE))],
-        categories: categories!(SORTEDSET),
-        since: "5.0.0",
-        complexity: "O(log(N)) in the number of members",
-        summary: "Takes the member with the highest score of the first of several sorted sets that has any; waits for one if none has.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0).multiple(), arg("timeout", "double")],
-        handler: Handler::Write(blocking::sorted_sets::bzpopmax),
-        ..BASE
-    },
-    Command {
-        name: "bzpopmin",
-        arity: -3,
-        flags: flags!(WRITE BLOCKING FAST),
-        keys: &[range(1, -2, 1, key_flags!(RW ACCESS DELETE))],
-        categories: categories!(SORTEDSET),
-        since: "5.0.0",
-        complexity: "O(log(N)) in the number of members",
-        summary: "Takes the member with the lowest score of the first of several sorted sets that has any; waits for one if none has.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0).multiple(), arg("timeout", "double")],
-        handler: Handler::Write(blocking::sorted_sets::bzpopmin),
-        ..BASE
-    },
-    Command {
-        name: "zadd",
-        arity: -4,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
-        categories: categories!(SORTEDSET),
-        since: "1.2.0",
-        complexity: "O(log(N)) for each member",
-        summary: "Adds members to a sorted set, or changes their scores.",
-        group: Group::SortedSet,
-        arguments: &[
+        ]),
+    write(ZSET, "bzpopmax", -3, flags!(WRITE BLOCKING FAST), blocking::sorted_sets::bzpopmax)
+        .keys(&[range(1, -2, 1, key_flags!(RW ACCESS DELETE))])
+        .since("5.0.0")
+        .complexity("O(log(N)) in the number of members")
+        .summary(
+            "Takes the member with the highest score of the first of several sorted sets that has any; \
+             waits for one if none has.",
+        )
+        .arguments(&[key("key", 0).multiple(), arg("timeout", "double")]),
+    write(ZSET, "bzpopmin", -3, flags!(WRITE BLOCKING FAST), blocking::sorted_sets::bzpopmin)
+        .keys(&[range(1, -2, 1, key_flags!(RW ACCESS DELETE))])
+        .since("5.0.0")
+        .complexity("O(log(N)) in the number of members")
+        .summary(
+            "Takes the member with the lowest score of the first of several sorted sets that has any; waits \
+             for one if none has.",
+        )
+        .arguments(&[key("key", 0).multiple(), arg("timeout", "double")]),
+    write(ZSET, "zadd", -4, flags!(WRITE DENYOOM FAST), sorted_sets::zadd)
+        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .since("1.2.0")
+        .complexity("O(log(N)) for each member")
+        .summary("Adds members to a sorted set, or changes their scores.")
+        .arguments(&[
             key("key", 0),
             one_of("condition", &[token("nx", "NX"), token("xx", "XX")]).optional(),
             one_of("comparison", &[token("gt", "GT"), token("lt", "LT")]).optional(),
             token("change", "CH").optional(),
             token("increment", "INCR").optional(),
             block("data", &[arg("score", "double"), arg("member", "string")]).multiple(),
-        ],
-        handler: Handler::Write(sorted_sets::zadd),
-        ..BASE
-    },
-    Command {
-        name: "zcard",
-        arity: 2,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO))],
-        categories: categories!(SORTEDSET),
-        since: "1.2.0",
-        summary: "Counts the members of a sorted set.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0)],
-        handler: Handler::Read(sorted_sets::zcard),
-        ..BASE
-    },
-    Command {
-        name: "zcount",
-        arity: 4,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "2.0.0",
-        complexity: "O(log(N))",
-        summary: "Counts the members with scores in a range.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("min", "double"), arg("max", "double")],
-        handler: Handler::Read(sorted_sets::zcount),
-        ..BASE
-    },
-    Command {
-        name: "zdiff",
-        arity: -3,
-        flags: flags!(READONLY MOVABLEKEYS),
-        keys: &[numkeys(1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "6.2.0",
-        complexity: "O(N*K + M*log(M)) for N members of the first of K keys, M of which are left",
-        summary: "Returns the members of a sorted set that others do not have.",
-        group: Group::SortedSet,
-        arguments: &[arg("numkeys", "integer"), key("key", 0).multiple(), WITHSCORES],
-        handler: Handler::Read(sorted_sets::zdiff),
-        ..BASE
-    },
-    Command {
-        name: "zdiffstore",
-        arity: -4,
-        flags: flags!(WRITE DENYOOM MOVABLEKEYS),
-        keys: &[range(1, 0, 1, key_flags!(OW UPDATE)), numkeys(2, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "6.2.0",
-        complexity: "O(N*K + M*log(M)) for N members of the first of K keys, M of which are left",
-        summary: "Stores the members of a sorted set that others do not have.",
-        group: Group::SortedSet,
-        arguments: &[key("destination", 0), arg("numkeys", "integer"), key("key", 1).multiple()],
-        handler: Handler::Write(sorted_sets::zdiffstore),
-        ..BASE
-    },
-    Command {
-        name: "zincrby",
-        arity: 4,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
-        categories: categories!(SORTEDSET),
-        since: "1.2.0",
-        complexity: "O(log(N))",
-        summary: "Adds to the score of a member.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("increment", "integer"), arg("member", "string")],
-        handler: Handler::Write(sorted_sets::zincrby),
-        ..BASE
-    },
-    Command {
-        name: "zinter",
-        arity: -3,
-        flags: flags!(READONLY MOVABLEKEYS),
-        keys: &[numkeys(1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "6.2.0",
-        complexity: "O(N*K + M*log(M)) for N members of the smallest of K keys, M of which all have",
-        summary: "Returns the members that all of several sorted sets have.",
-        group: Group::SortedSet,
-        arguments: &[arg("numkeys", "integer"), key("key", 0).multiple(), WEIGHTS, AGGREGATE, WITHSCORES],
-        handler: Handler::Read(sorted_sets::zinter),
-        ..BASE
-    },
-    Command {
-        name: "zintercard",
-        arity: -3,
-        flags: flags!(READONLY MOVABLEKEYS),
-        keys: &[numkeys(1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "7.0.0",
-        complexity: "O(N*K) for N members of the smallest of K keys",
-        summary: "Counts the members that all of several sorted sets have.",
-        group: Group::SortedSet,
-        arguments: &[
+        ]),
+    read(ZSET, "zcard", 2, flags!(READONLY FAST), sorted_sets::zcard)
+        .keys(&[range(1, 0, 1, key_flags!(RO))])
+        .since("1.2.0")
+        .summary("Counts the members of a sorted set.")
+        .arguments(&[key("key", 0)]),
+    read(ZSET, "zcount", 4, flags!(READONLY FAST), sorted_sets::zcount)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.0.0")
+        .complexity("O(log(N))")
+        .summary("Counts the members with scores in a range.")
+        .arguments(&[key("key", 0), arg("min", "double"), arg("max", "double")]),
+    read(ZSET, "zdiff", -3, flags!(READONLY MOVABLEKEYS), sorted_sets::zdiff)
+        .keys(&[numkeys(1, key_flags!(RO ACCESS))])
+        .since("6.2.0")
+        .complexity("O(N*K + M*log(M)) for N members of the first of K keys, M of which are left")
+        .summary("Returns the members of a sorted set that others do not have.")
+        .arguments(&[arg("numkeys", "integer"), key("key", 0).multiple(), WITHSCORES]),
+    write(ZSET, "zdiffstore", -4, flags!(WRITE DENYOOM MOVABLEKEYS), sorted_sets::zdiffstore)
+        .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), numkeys(2, key_flags!(RO ACCESS))])
+        .since("6.2.0")
+        .complexity("O(N*K + M*log(M)) for N members of the first of K keys, M of which are left")
+        .summary("Stores the members of a sorted set that others do not have.")
+        .arguments(&[key("destination", 0), arg("numkeys", "integer"), key("key", 1).multiple()]),
+    write(ZSET, "zincrby", 4, flags!(WRITE DENYOOM FAST), sorted_sets::zincrby)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .since("1.2.0")
+        .complexity("O(log(N))")
+        .summary("Adds to the score of a member.")
+        .arguments(&[key("key", 0), arg("increment", "integer"), arg("member", "string")]),
+    read(ZSET, "zinter", -3, flags!(READONLY MOVABLEKEYS), sorted_sets::zinter)
+        .keys(&[numkeys(1, key_flags!(RO ACCESS))])
+        .since("6.2.0")
+        .complexity("O(N*K + M*log(M)) for N members of the smallest of K keys, M of which all have")
+        .summary("Returns the members that all of several sorted sets have.")
+        .arguments(&[arg("numkeys", "integer"), key("key", 0).multiple(), WEIGHTS, AGGREGATE, WITHSCORES]),
+    read(ZSET, "zintercard", -3, flags!(READONLY MOVABLEKEYS), sorted_sets::zintercard)
+        .keys(&[numkeys(1, key_flags!(RO ACCESS))])
+        .since("7.0.0")
+        .complexity("O(N*K) for N members of the smallest of K keys")
+        .summary("Counts the members that all of several sorted sets have.")
+        .arguments(&[
             arg("numkeys", "integer"),
             key("key", 0).multiple(),
             arg("limit", "integer").after("LIMIT").optional(),
-        ],
-        handler: Handler::Read(sorted_sets::zintercard),
-        ..BASE
-    },
-    Command {
-        name: "zinterstore",
-        arity: -4,
-        flags: flags!(WRITE DENYOOM MOVABLEKEYS),
-        keys: &[range(1, 0, 1, key_flags!(OW UPDATE)), numkeys(2, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "2.0.0",
-        complexity: "O(N*K + M*log(M)) for N members of the smallest of K keys, M of which all have",
-        summary: "Stores the members that all of several sorted sets have.",
-        group: Group::SortedSet,
-        arguments: &[
+        ]),
+    write(ZSET, "zinterstore", -4, flags!(WRITE DENYOOM MOVABLEKEYS), sorted_sets::zinterstore)
+        .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), numkeys(2, key_flags!(RO ACCESS))])
+        .since("2.0.0")
+        .complexity("O(N*K + M*log(M)) for N members of the smallest of K keys, M of which all have")
+        .summary("Stores the members that all of several sorted sets have.")
+        .arguments(&[
             key("destination", 0),
             arg("numkeys", "integer"),
             key("key", 1).multiple(),
             WEIGHTS,
             AGGREGATE,
-        ],
-        handler: Handler::Write(sorted_sets::zinterstore),
-        ..BASE
-    },
-    Command {
-        name: "zlexcount",
-        arity: 4,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "2.8.9",
-        complexity: "O(log(N))",
-        summary: "Counts the members in a lexicographic range.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("min", "string"), arg("max", "string")],
-        handler: Handler::Read(sorted_sets::zlexcount),
-        ..BASE
-    },
-    Command {
-        name: "zmove",
-        arity: -4,
-        summary: "Takes members from an end of a sorted set, or by their scores, into another.",
-        arguments: &[
+        ]),
+    read(ZSET, "zlexcount", 4, flags!(READONLY FAST), sorted_sets::zlexcount)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.8.9")
+        .complexity("O(log(N))")
+        .summary("Counts the members in a lexicographic range.")
+        .arguments(&[key("key", 0), arg("min", "string"), arg("max", "string")]),
+    write(ZSET, "zmove", -4, flags!(WRITE DENYOOM), sorted_sets::zmove)
+        .level(6)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW UPDATE))])
+        .since("8.12.0")
+        .complexity("O(log(N)) for each member that moves")
+        .summary("Takes members from an end of a sorted set, or by their scores, into another.")
+        .arguments(&[
             key("source", 0),
             key("destination", 1),
             one_of(
@@ -277,109 +170,60 @@ pub(super) static SORTED_SETS: &[Command] = &[
                 ],
             ),
             arg("count", "integer").after("COUNT").optional(),
-        ],
-        handler: Handler::Write(sorted_sets::zmove),
-        ..MOVE
-    },
-    Command {
-        name: "zmovemember",
-        arity: -6,
-        summary: "Takes members by name from a sorted set into another.",
-        arguments: &[key("source", 0), key("destination", 1), EXISTENCE, MEMBERS],
-        handler: Handler::Write(sorted_sets::zmovemember),
-        ..MOVE
-    },
-    Command {
-        name: "zmpop",
-        arity: -4,
-        flags: flags!(WRITE MOVABLEKEYS),
-        keys: &[numkeys(1, key_flags!(RW ACCESS DELETE))],
-        categories: categories!(SORTEDSET),
-        since: "7.0.0",
-        complexity: "O(K + M*log(N)) for K keys and M of N members taken",
-        summary: "Takes members from an end of the first of several sorted sets that has any.",
-        group: Group::SortedSet,
-        arguments: &[
+        ]),
+    write(ZSET, "zmovemember", -6, flags!(WRITE DENYOOM), sorted_sets::zmovemember)
+        .level(6)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW UPDATE))])
+        .since("8.12.0")
+        .complexity("O(log(N)) for each member that moves")
+        .summary("Takes members by name from a sorted set into another.")
+        .arguments(&[key("source", 0), key("destination", 1), EXISTENCE, MEMBERS]),
+    write(ZSET, "zmpop", -4, flags!(WRITE MOVABLEKEYS), sorted_sets::zmpop)
+        .keys(&[numkeys(1, key_flags!(RW ACCESS DELETE))])
+        .since("7.0.0")
+        .complexity("O(K + M*log(N)) for K keys and M of N members taken")
+        .summary("Takes members from an end of the first of several sorted sets that has any.")
+        .arguments(&[
             arg("numkeys", "integer"),
             key("key", 0).multiple(),
             one_of("where", &[token("min", "MIN"), token("max", "MAX")]),
             arg("count", "integer").after("COUNT").optional(),
-        ],
-        handler: Handler::Write(sorted_sets::zmpop),
-        ..BASE
-    },
-    Command {
-        name: "zmscore",
-        arity: -3,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "6.2.0",
-        complexity: "O(M*log(N)) for M members asked for",
-        summary: "Returns the scores of members.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("member", "string").multiple()],
-        handler: Handler::Read(sorted_sets::zmscore),
-        ..BASE
-    },
-    Command {
-        name: "zpopmax",
-        arity: -2,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS DELETE))],
-        categories: categories!(SORTEDSET),
-        since: "5.0.0",
-        complexity: "O(log(N)) for each member taken",
-        summary: "Takes the members with the highest scores.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("count", "integer").optional()],
-        handler: Handler::Write(sorted_sets::zpopmax),
-        ..BASE
-    },
-    Command {
-        name: "zpopmin",
-        arity: -2,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS DELETE))],
-        categories: categories!(SORTEDSET),
-        since: "5.0.0",
-        complexity: "O(log(N)) for each member taken",
-        summary: "Takes the members with the lowest scores.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("count", "integer").optional()],
-        handler: Handler::Write(sorted_sets::zpopmin),
-        ..BASE
-    },
-    Command {
-        name: "zrandmember",
-        arity: -2,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "6.2.0",
-        complexity: "O(log(N)) for each member returned",
-        summary: "Returns random members.",
-        group: Group::SortedSet,
-        tips: &["nondeterministic_output"],
-        arguments: &[
+        ]),
+    read(ZSET, "zmscore", -3, flags!(READONLY FAST), sorted_sets::zmscore)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("6.2.0")
+        .complexity("O(M*log(N)) for M members asked for")
+        .summary("Returns the scores of members.")
+        .arguments(&[key("key", 0), arg("member", "string").multiple()]),
+    write(ZSET, "zpopmax", -2, flags!(WRITE FAST), sorted_sets::zpopmax)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
+        .since("5.0.0")
+        .complexity("O(log(N)) for each member taken")
+        .summary("Takes the members with the highest scores.")
+        .arguments(&[key("key", 0), arg("count", "integer").optional()]),
+    write(ZSET, "zpopmin", -2, flags!(WRITE FAST), sorted_sets::zpopmin)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
+        .since("5.0.0")
+        .complexity("O(log(N)) for each member taken")
+        .summary("Takes the members with the lowest scores.")
+        .arguments(&[key("key", 0), arg("count", "integer").optional()]),
+    read(ZSET, "zrandmember", -2, flags!(READONLY), sorted_sets::zrandmember)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("6.2.0")
+        .complexity("O(log(N)) for each member returned")
+        .summary("Returns random members.")
+        .tips(&["nondeterministic_output"])
+        .arguments(&[
             key("key", 0),
             block("options", &[arg("count", "integer"), token("withscores", "WITHSCORES").optional()])
                 .optional(),
-        ],
-        handler: Handler::Read(sorted_sets::zrandmember),
-        ..BASE
-    },
-    Command {
-        name: "zrange",
-        arity: -4,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "1.2.0",
-        complexity: "O(log(N)+M) for M members returned out of N",
-        summary: "Returns the members in a range of ranks, scores or members.",
-        group: Group::SortedSet,
-        arguments: &[
+        ]),
+    read(ZSET, "zrange", -4, flags!(READONLY), sorted_sets::zrange)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("1.2.0")
+        .complexity("O(log(N)+M) for M members returned out of N")
+        .summary("Returns the members in a range of ranks, scores or members.")
+        .arguments(&[
             key("key", 0),
             arg("start", "string"),
             arg("stop", "string"),
@@ -387,49 +231,25 @@ pub(super) static SORTED_SETS: &[Command] = &[
             REV,
             LIMIT,
             WITHSCORES,
-        ],
-        handler: Handler::Read(sorted_sets::zrange),
-        ..BASE
-    },
-    Command {
-        name: "zrangebylex",
-        arity: -4,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "2.8.9",
-        complexity: "O(log(N)+M) for M members returned out of N",
-        summary: "Returns the members in a lexicographic range.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("min", "string"), arg("max", "string"), LIMIT],
-        handler: Handler::Read(sorted_sets::zrangebylex),
-        ..BASE
-    },
-    Command {
-        name: "zrangebyscore",
-        arity: -4,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "1.0.5",
-        complexity: "O(log(N)+M) for M members returned out of N",
-        summary: "Returns the members with scores in a range.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("min", "double"), arg("max", "double"), WITHSCORES, LIMIT],
-        handler: Handler::Read(sorted_sets::zrangebyscore),
-        ..BASE
-    },
-    Command {
-        name: "zrangestore",
-        arity: -5,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "6.2.0",
-        complexity: "O(log(N)+M*log(M)) for M members stored out of N",
-        summary: "Stores the members in a range of ranks, scores or members.",
-        group: Group::SortedSet,
-        arguments: &[
+        ]),
+    read(ZSET, "zrangebylex", -4, flags!(READONLY), sorted_sets::zrangebylex)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.8.9")
+        .complexity("O(log(N)+M) for M members returned out of N")
+        .summary("Returns the members in a lexicographic range.")
+        .arguments(&[key("key", 0), arg("min", "string"), arg("max", "string"), LIMIT]),
+    read(ZSET, "zrangebyscore", -4, flags!(READONLY), sorted_sets::zrangebyscore)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("1.0.5")
+        .complexity("O(log(N)+M) for M members returned out of N")
+        .summary("Returns the members with scores in a range.")
+        .arguments(&[key("key", 0), arg("min", "double"), arg("max", "double"), WITHSCORES, LIMIT]),
+    write(ZSET, "zrangestore", -5, flags!(WRITE DENYOOM), sorted_sets::zrangestore)
+        .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, 0, 1, key_flags!(RO ACCESS))])
+        .since("6.2.0")
+        .complexity("O(log(N)+M*log(M)) for M members stored out of N")
+        .summary("Stores the members in a range of ranks, scores or members.")
+        .arguments(&[
             key("dst", 0),
             key("src", 1),
             arg("min", "string"),
@@ -437,203 +257,96 @@ pub(super) static SORTED_SETS: &[Command] = &[
             SORT_BY,
             REV,
             LIMIT,
-        ],
-        handler: Handler::Write(sorted_sets::zrangestore),
-        ..BASE
-    },
-    Command {
-        name: "zrank",
-        arity: -3,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "2.0.0",
-        complexity: "O(log(N))",
-        summary: "Tells the rank of a member, counted from the lowest score.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("member", "string"), token("withscore", "WITHSCORE").optional()],
-        handler: Handler::Read(sorted_sets::zrank),
-        ..BASE
-    },
-    Command {
-        name: "zrem",
-        arity: -3,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW DELETE))],
-        categories: categories!(SORTEDSET),
-        since: "1.2.0",
-        complexity: "O(log(N)) for each member",
-        summary: "Removes members from a sorted set.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("member", "string").multiple()],
-        handler: Handler::Write(sorted_sets::zrem),
-        ..BASE
-    },
-    Command {
-        name: "zremrangebylex",
-        arity: 4,
-        flags: flags!(WRITE),
-        keys: &[range(1, 0, 1, key_flags!(RW DELETE))],
-        categories: categories!(SORTEDSET),
-        since: "2.8.9",
-        complexity: "O(log(N)) and O(log(N)) for each member removed",
-        summary: "Removes the members in a lexicographic range.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("min", "string"), arg("max", "string")],
-        handler: Handler::Write(sorted_sets::zremrangebylex),
-        ..BASE
-    },
-    Command {
-        name: "zremrangebyrank",
-        arity: 4,
-        flags: flags!(WRITE),
-        keys: &[range(1, 0, 1, key_flags!(RW DELETE))],
-        categories: categories!(SORTEDSET),
-        since: "2.0.0",
-        complexity: "O(log(N)) and O(log(N)) for each member removed",
-        summary: "Removes the members in a range of ranks.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("start", "integer"), arg("stop", "integer")],
-        handler: Handler::Write(sorted_sets::zremrangebyrank),
-        ..BASE
-    },
-    Command {
-        name: "zremrangebyscore",
-        arity: 4,
-        flags: flags!(WRITE),
-        keys: &[range(1, 0, 1, key_flags!(RW DELETE))],
-        categories: categories!(SORTEDSET),
-        since: "1.2.0",
-        complexity: "O(log(N)) and O(log(N)) for each member removed",
-        summary: "Removes the members with scores in a range.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("min", "double"), arg("max", "double")],
-        handler: Handler::Write(sorted_sets::zremrangebyscore),
-        ..BASE
-    },
-    Command {
-        name: "zrevrange",
-        arity: -4,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "1.2.0",
-        complexity: "O(log(N)+M) for M members returned out of N",
-        summary: "Returns the members in a range of ranks, the highest score first.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("start", "integer"), arg("stop", "integer"), WITHSCORES],
-        handler: Handler::Read(sorted_sets::zrevrange),
-        ..BASE
-    },
-    Command {
-        name: "zrevrangebylex",
-        arity: -4,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "2.8.9",
-        complexity: "O(log(N)+M) for M members returned out of N",
-        summary: "Returns the members in a lexicographic range, the last first.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("max", "string"), arg("min", "string"), LIMIT],
-        handler: Handler::Read(sorted_sets::zrevrangebylex),
-        ..BASE
-    },
-    Command {
-        name: "zrevrangebyscore",
-        arity: -4,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "2.2.0",
-        complexity: "O(log(N)+M) for M members returned out of N",
-        summary: "Returns the members with scores in a range, the highest score first.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("max", "double"), arg("min", "double"), WITHSCORES, LIMIT],
-        handler: Handler::Read(sorted_sets::zrevrangebyscore),
-        ..BASE
-    },
-    Command {
-        name: "zrevrank",
-        arity: -3,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "2.0.0",
-        complexity: "O(log(N))",
-        summary: "Tells the rank of a member, counted from the highest score.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("member", "string"), token("withscore", "WITHSCORE").optional()],
-        handler: Handler::Read(sorted_sets::zrevrank),
-        ..BASE
-    },
-    Command {
-        name: "zscan",
-        arity: -3,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "2.8.0",
-        complexity: "O(1) per call, O(N) for all members",
-        summary: "Goes through the members in portions.",
-        group: Group::SortedSet,
-        tips: &["nondeterministic_output"],
-        arguments: &[
+        ]),
+    read(ZSET, "zrank", -3, flags!(READONLY FAST), sorted_sets::zrank)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.0.0")
+        .complexity("O(log(N))")
+        .summary("Tells the rank of a member, counted from the lowest score.")
+        .arguments(&[key("key", 0), arg("member", "string"), token("withscore", "WITHSCORE").optional()]),
+    write(ZSET, "zrem", -3, flags!(WRITE FAST), sorted_sets::zrem)
+        .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
+        .since("1.2.0")
+        .complexity("O(log(N)) for each member")
+        .summary("Removes members from a sorted set.")
+        .arguments(&[key("key", 0), arg("member", "string").multiple()]),
+    write(ZSET, "zremrangebylex", 4, flags!(WRITE), sorted_sets::zremrangebylex)
+        .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
+        .since("2.8.9")
+        .complexity("O(log(N)) and O(log(N)) for each member removed")
+        .summary("Removes the members in a lexicographic range.")
+        .arguments(&[key("key", 0), arg("min", "string"), arg("max", "string")]),
+    write(ZSET, "zremrangebyrank", 4, flags!(WRITE), sorted_sets::zremrangebyrank)
+        .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
+        .since("2.0.0")
+        .complexity("O(log(N)) and O(log(N)) for each member removed")
+        .summary("Removes the members in a range of ranks.")
+        .arguments(&[key("key", 0), arg("start", "integer"), arg("stop", "integer")]),
+    write(ZSET, "zremrangebyscore", 4, flags!(WRITE), sorted_sets::zremrangebyscore)
+        .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
+        .since("1.2.0")
+        .complexity("O(log(N)) and O(log(N)) for each member removed")
+        .summary("Removes the members with scores in a range.")
+        .arguments(&[key("key", 0), arg("min", "double"), arg("max", "double")]),
+    read(ZSET, "zrevrange", -4, flags!(READONLY), sorted_sets::zrevrange)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("1.2.0")
+        .complexity("O(log(N)+M) for M members returned out of N")
+        .summary("Returns the members in a range of ranks, the highest score first.")
+        .arguments(&[key("key", 0), arg("start", "integer"), arg("stop", "integer"), WITHSCORES]),
+    read(ZSET, "zrevrangebylex", -4, flags!(READONLY), sorted_sets::zrevrangebylex)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.8.9")
+        .complexity("O(log(N)+M) for M members returned out of N")
+        .summary("Returns the members in a lexicographic range, the last first.")
+        .arguments(&[key("key", 0), arg("max", "string"), arg("min", "string"), LIMIT]),
+    read(ZSET, "zrevrangebyscore", -4, flags!(READONLY), sorted_sets::zrevrangebyscore)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.2.0")
+        .complexity("O(log(N)+M) for M members returned out of N")
+        .summary("Returns the members with scores in a range, the highest score first.")
+        .arguments(&[key("key", 0), arg("max", "double"), arg("min", "double"), WITHSCORES, LIMIT]),
+    read(ZSET, "zrevrank", -3, flags!(READONLY FAST), sorted_sets::zrevrank)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.0.0")
+        .complexity("O(log(N))")
+        .summary("Tells the rank of a member, counted from the highest score.")
+        .arguments(&[key("key", 0), arg("member", "string"), token("withscore", "WITHSCORE").optional()]),
+    read(ZSET, "zscan", -3, flags!(READONLY), sorted_sets::zscan)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.8.0")
+        .complexity("O(1) per call, O(N) for all members")
+        .summary("Goes through the members in portions.")
+        .tips(&["nondeterministic_output"])
+        .arguments(&[
             key("key", 0),
             arg("cursor", "integer"),
             arg("pattern", "pattern").after("MATCH").optional(),
             arg("count", "integer").after("COUNT").optional(),
             token("noscores", "NOSCORES").optional(),
-        ],
-        handler: Handler::Read(sorted_sets::zscan),
-        ..BASE
-    },
-    Command {
-        name: "zscore",
-        arity: 3,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "1.2.0",
-        complexity: "O(log(N))",
-        summary: "Returns the score of a member.",
-        group: Group::SortedSet,
-        arguments: &[key("key", 0), arg("member", "string")],
-        handler: Handler::Read(sorted_sets::zscore),
-        ..BASE
-    },
-    Command {
-        name: "zunion",
-        arity: -3,
-        flags: flags!(READONLY MOVABLEKEYS),
-        keys: &[numkeys(1, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "6.2.0",
-        complexity: "O(N*log(N)) for N members altogether",
-        summary: "Returns the members that any of several sorted sets has.",
-        group: Group::SortedSet,
-        arguments: &[arg("numkeys", "integer"), key("key", 0).multiple(), WEIGHTS, AGGREGATE, WITHSCORES],
-        handler: Handler::Read(sorted_sets::zunion),
-        ..BASE
-    },
-    Command {
-        name: "zunionstore",
-        arity: -4,
-        flags: flags!(WRITE DENYOOM MOVABLEKEYS),
-        keys: &[range(1, 0, 1, key_flags!(OW UPDATE)), numkeys(2, key_flags!(RO ACCESS))],
-        categories: categories!(SORTEDSET),
-        since: "2.0.0",
-        complexity: "O(N*log(N)) for N members altogether",
-        summary: "Stores the members that any of several sorted sets has.",
-        group: Group::SortedSet,
-        arguments: &[
+        ]),
+    read(ZSET, "zscore", 3, flags!(READONLY FAST), sorted_sets::zscore)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("1.2.0")
+        .complexity("O(log(N))")
+        .summary("Returns the score of a member.")
+        .arguments(&[key("key", 0), arg("member", "string")]),
+    read(ZSET, "zunion", -3, flags!(READONLY MOVABLEKEYS), sorted_sets::zunion)
+        .keys(&[numkeys(1, key_flags!(RO ACCESS))])
+        .since("6.2.0")
+        .complexity("O(N*log(N)) for N members altogether")
+        .summary("Returns the members that any of several sorted sets has.")
+        .arguments(&[arg("numkeys", "integer"), key("key", 0).multiple(), WEIGHTS, AGGREGATE, WITHSCORES]),
+    write(ZSET, "zunionstore", -4, flags!(WRITE DENYOOM MOVABLEKEYS), sorted_sets::zunionstore)
+        .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), numkeys(2, key_flags!(RO ACCESS))])
+        .since("2.0.0")
+        .complexity("O(N*log(N)) for N members altogether")
+        .summary("Stores the members that any of several sorted sets has.")
+        .arguments(&[
             key("destination", 0),
             arg("numkeys", "integer"),
             key("key", 1).multiple(),
             WEIGHTS,
             AGGREGATE,
-        ],
-        handler: Handler::Write(sorted_sets::zunionstore),
-        ..BASE
-    },
+        ]),
 ];

@@ -1,84 +1,45 @@
 //! Strings.
 
 use super::member_ttl::{EXISTENCE, TIME_OR_KEEP};
-use super::{BASE, arg, block, categories, flags, key, key_flags, one_of, range, token};
-use crate::command::{
-    BeginSearch, Command, FindKeys, Group, Handler, KeySpec, blocking, cache_leases, strings,
-};
+use super::*;
+use crate::command::{blocking, cache_leases, strings};
 
-pub(super) static STRINGS: &[Command] = &[
-    Command {
-        name: "append",
-        arity: 3,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW INSERT))],
-        categories: categories!(STRING),
-        since: "2.0.0",
-        complexity: "O(N) in the number of bytes added",
-        summary: "Adds bytes to the end of a string.",
-        group: Group::String,
-        arguments: &[key("key", 0), arg("value", "string")],
-        handler: Handler::Write(strings::append),
-        ..BASE
-    },
-    Command {
-        name: "cl.throttle",
-        level: 6,
-        arity: -5,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
-        categories: categories!(STRING),
-        since: "9.0.0",
-        summary: "Says whether something may happen once more: so often in a period, and a burst beyond.",
-        group: Group::String,
-        arguments: &[
+const STRING: Family = Family::new(Group::String, categories!(STRING));
+
+pub(super) static COMMANDS: &[Command] = &[
+    write(STRING, "append", 3, flags!(WRITE DENYOOM FAST), strings::append)
+        .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+        .since("2.0.0")
+        .complexity("O(N) in the number of bytes added")
+        .summary("Adds bytes to the end of a string.")
+        .arguments(&[key("key", 0), arg("value", "string")]),
+    write(STRING, "cl.throttle", -5, flags!(WRITE DENYOOM FAST), strings::throttle)
+        .level(6)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .since("9.0.0")
+        .summary("Says whether something may happen once more: so often in a period, and a burst beyond.")
+        .arguments(&[
             key("key", 0),
             arg("max_burst", "integer"),
             arg("count", "integer"),
             arg("period", "integer"),
             arg("quantity", "integer").optional(),
-        ],
-        handler: Handler::Write(strings::throttle),
-        ..BASE
-    },
-    Command {
-        name: "decr",
-        arity: 2,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
-        categories: categories!(STRING),
-        since: "1.0.0",
-        summary: "Subtracts one from the integer a key holds.",
-        group: Group::String,
-        arguments: &[key("key", 0)],
-        handler: Handler::Write(strings::decr),
-        ..BASE
-    },
-    Command {
-        name: "decrby",
-        arity: 3,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
-        categories: categories!(STRING),
-        since: "1.0.0",
-        summary: "Subtracts from the integer a key holds.",
-        group: Group::String,
-        arguments: &[key("key", 0), arg("decrement", "integer")],
-        handler: Handler::Write(strings::decrby),
-        ..BASE
-    },
-    Command {
-        name: "delex",
-        level: 6,
-        arity: -2,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW DELETE VARIABLE_FLAGS))],
-        categories: categories!(STRING),
-        since: "8.4.0",
-        complexity: "O(1); O(N) in the length of the string for a digest",
-        summary: "Removes a key if the string it holds is, or is not, the one given.",
-        group: Group::String,
-        arguments: &[
+        ]),
+    write(STRING, "decr", 2, flags!(WRITE DENYOOM FAST), strings::decr)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .summary("Subtracts one from the integer a key holds.")
+        .arguments(&[key("key", 0)]),
+    write(STRING, "decrby", 3, flags!(WRITE DENYOOM FAST), strings::decrby)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .summary("Subtracts from the integer a key holds.")
+        .arguments(&[key("key", 0), arg("decrement", "integer")]),
+    write(STRING, "delex", -2, flags!(WRITE FAST), strings::delex)
+        .level(6)
+        .keys(&[range(1, 0, 1, key_flags!(RW DELETE VARIABLE_FLAGS))])
+        .since("8.4.0")
+        .complexity("O(1); O(N) in the length of the string for a digest")
+        .summary("Removes a key if the string it holds is, or is not, the one given.")
+        .arguments(&[
             key("key", 0),
             one_of(
                 "condition",
@@ -90,75 +51,34 @@ pub(super) static STRINGS: &[Command] = &[
                 ],
             )
             .optional(),
-        ],
-        handler: Handler::Write(strings::delex),
-        ..BASE
-    },
-    Command {
-        name: "delifeq",
-        level: 6,
-        arity: 3,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RM ACCESS DELETE))],
-        categories: categories!(STRING),
-        since: "9.0.0",
-        summary: "Removes a key if the string it holds is the one given.",
-        group: Group::String,
-        arguments: &[key("key", 0), arg("value", "string")],
-        handler: Handler::Write(strings::delifeq),
-        ..BASE
-    },
-    Command {
-        name: "digest",
-        level: 6,
-        arity: 2,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(STRING),
-        since: "8.4.0",
-        complexity: "O(N) in the length of the string",
-        summary: "Returns the XXH3 hash of the string a key holds, for conditions on it.",
-        group: Group::String,
-        arguments: &[key("key", 0)],
-        handler: Handler::Read(strings::digest),
-        ..BASE
-    },
-    Command {
-        name: "get",
-        arity: 2,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(STRING),
-        since: "1.0.0",
-        summary: "Returns the string a key holds.",
-        group: Group::String,
-        arguments: &[key("key", 0)],
-        handler: Handler::Read(strings::get),
-        ..BASE
-    },
-    Command {
-        name: "getdel",
-        arity: 2,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS DELETE))],
-        categories: categories!(STRING),
-        since: "6.2.0",
-        summary: "Returns the string a key holds and removes the key.",
-        group: Group::String,
-        arguments: &[key("key", 0)],
-        handler: Handler::Write(strings::getdel),
-        ..BASE
-    },
-    Command {
-        name: "getex",
-        arity: -2,
-        flags: flags!(WRITE FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
-        categories: categories!(STRING),
-        since: "6.2.0",
-        summary: "Returns the string a key holds and changes its expiry.",
-        group: Group::String,
-        arguments: &[
+        ]),
+    write(STRING, "delifeq", 3, flags!(WRITE FAST), strings::delifeq)
+        .level(6)
+        .keys(&[range(1, 0, 1, key_flags!(RM ACCESS DELETE))])
+        .since("9.0.0")
+        .summary("Removes a key if the string it holds is the one given.")
+        .arguments(&[key("key", 0), arg("value", "string")]),
+    read(STRING, "digest", 2, flags!(READONLY FAST), strings::digest)
+        .level(6)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("8.4.0")
+        .complexity("O(N) in the length of the string")
+        .summary("Returns the XXH3 hash of the string a key holds, for conditions on it.")
+        .arguments(&[key("key", 0)]),
+    read(STRING, "get", 2, flags!(READONLY FAST), strings::get)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .summary("Returns the string a key holds.")
+        .arguments(&[key("key", 0)]),
+    write(STRING, "getdel", 2, flags!(WRITE FAST), strings::getdel)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
+        .since("6.2.0")
+        .summary("Returns the string a key holds and removes the key.")
+        .arguments(&[key("key", 0)]),
+    write(STRING, "getex", -2, flags!(WRITE FAST), strings::getex)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .since("6.2.0")
+        .summary("Returns the string a key holds and changes its expiry.")
+        .arguments(&[
             key("key", 0),
             one_of(
                 "expiration",
@@ -171,107 +91,49 @@ pub(super) static STRINGS: &[Command] = &[
                 ],
             )
             .optional(),
-        ],
-        handler: Handler::Write(strings::getex),
-        ..BASE
-    },
-    Command {
-        name: "getlease",
-        level: 6,
-        arity: -3,
-        flags: flags!(WRITE DENYOOM BLOCKING),
-        blocks: Some(blocking::has_block_option),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
-        categories: categories!(STRING LOCK),
-        since: "9.0.0",
-        summary: "Returns a string, and if it is missing or old a token to one caller, who fills it.",
-        group: Group::String,
-        arguments: &[
+        ]),
+    write(STRING, "getlease", -3, flags!(WRITE DENYOOM BLOCKING), cache_leases::getlease)
+        .level(6)
+        .blocks(blocking::has_block_option)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .categories(categories!(STRING LOCK))
+        .since("9.0.0")
+        .summary("Returns a string, and if it is missing or old a token to one caller, who fills it.")
+        .arguments(&[
             key("key", 0),
             arg("milliseconds", "integer"),
             arg("stale", "integer").after("STALE").optional(),
             arg("patience", "integer").after("BLOCK").optional(),
-        ],
-        handler: Handler::Write(cache_leases::getlease),
-        ..BASE
-    },
-    Command {
-        name: "getrange",
-        arity: 4,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(STRING),
-        since: "2.4.0",
-        complexity: "O(N) in the number of bytes returned",
-        summary: "Returns a part of a string.",
-        group: Group::String,
-        arguments: &[key("key", 0), arg("start", "integer"), arg("end", "integer")],
-        handler: Handler::Read(strings::getrange),
-        ..BASE
-    },
-    Command {
-        name: "getset",
-        arity: 3,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
-        categories: categories!(STRING),
-        since: "1.0.0",
-        summary: "Returns the string a key holds and sets another.",
-        group: Group::String,
-        arguments: &[key("key", 0), arg("value", "string")],
-        handler: Handler::Write(strings::getset),
-        ..BASE
-    },
-    Command {
-        name: "incr",
-        arity: 2,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
-        categories: categories!(STRING),
-        since: "1.0.0",
-        summary: "Adds one to the integer a key holds.",
-        group: Group::String,
-        arguments: &[key("key", 0)],
-        handler: Handler::Write(strings::incr),
-        ..BASE
-    },
-    Command {
-        name: "incrby",
-        arity: 3,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
-        categories: categories!(STRING),
-        since: "1.0.0",
-        summary: "Adds to the integer a key holds.",
-        group: Group::String,
-        arguments: &[key("key", 0), arg("increment", "integer")],
-        handler: Handler::Write(strings::incrby),
-        ..BASE
-    },
-    Command {
-        name: "incrbyfloat",
-        arity: 3,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
-        categories: categories!(STRING),
-        since: "2.6.0",
-        summary: "Adds to the number a key holds.",
-        group: Group::String,
-        arguments: &[key("key", 0), arg("increment", "double")],
-        handler: Handler::Write(strings::incrbyfloat),
-        ..BASE
-    },
-    Command {
-        name: "increx",
-        level: 6,
-        arity: -2,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))],
-        categories: categories!(STRING),
-        since: "8.8.0",
-        summary: "Adds to the number a key holds, within bounds, and says when it expires.",
-        group: Group::String,
-        arguments: &[
+        ]),
+    read(STRING, "getrange", 4, flags!(READONLY), strings::getrange)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .since("2.4.0")
+        .complexity("O(N) in the number of bytes returned")
+        .summary("Returns a part of a string.")
+        .arguments(&[key("key", 0), arg("start", "integer"), arg("end", "integer")]),
+    write(STRING, "getset", 3, flags!(WRITE DENYOOM FAST), strings::getset)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .summary("Returns the string a key holds and sets another.")
+        .arguments(&[key("key", 0), arg("value", "string")]),
+    write(STRING, "incr", 2, flags!(WRITE DENYOOM FAST), strings::incr)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .summary("Adds one to the integer a key holds.")
+        .arguments(&[key("key", 0)]),
+    write(STRING, "incrby", 3, flags!(WRITE DENYOOM FAST), strings::incrby)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .summary("Adds to the integer a key holds.")
+        .arguments(&[key("key", 0), arg("increment", "integer")]),
+    write(STRING, "incrbyfloat", 3, flags!(WRITE DENYOOM FAST), strings::incrbyfloat)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .since("2.6.0")
+        .summary("Adds to the number a key holds.")
+        .arguments(&[key("key", 0), arg("increment", "double")]),
+    write(STRING, "increx", -2, flags!(WRITE DENYOOM FAST), strings::increx)
+        .level(6)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .since("8.8.0")
+        .summary("Adds to the number a key holds, within bounds, and says when it expires.")
+        .arguments(&[
             key("key", 0),
             one_of(
                 "increment",
@@ -293,124 +155,66 @@ pub(super) static STRINGS: &[Command] = &[
             )
             .optional(),
             token("enx", "ENX").optional(),
-        ],
-        handler: Handler::Write(strings::increx),
-        ..BASE
-    },
-    Command {
-        name: "lcs",
-        arity: -3,
-        flags: flags!(READONLY),
-        keys: &[range(1, 1, 1, key_flags!(RO ACCESS))],
-        categories: categories!(STRING),
-        since: "7.0.0",
-        complexity: "O(N*M) in the lengths of the strings",
-        summary: "Finds the longest common subsequence of two strings.",
-        group: Group::String,
-        arguments: &[
+        ]),
+    read(STRING, "lcs", -3, flags!(READONLY), strings::lcs)
+        .keys(&[range(1, 1, 1, key_flags!(RO ACCESS))])
+        .since("7.0.0")
+        .complexity("O(N*M) in the lengths of the strings")
+        .summary("Finds the longest common subsequence of two strings.")
+        .arguments(&[
             key("key1", 0),
             key("key2", 0),
             token("len", "LEN").optional(),
             token("idx", "IDX").optional(),
             arg("len", "integer").after("MINMATCHLEN").optional(),
             token("withmatchlen", "WITHMATCHLEN").optional(),
-        ],
-        handler: Handler::Read(strings::lcs),
-        ..BASE
-    },
-    Command {
-        name: "mget",
-        arity: -2,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, -1, 1, key_flags!(RO ACCESS))],
-        categories: categories!(STRING),
-        since: "1.0.0",
-        complexity: "O(N) in the number of keys",
-        summary: "Returns the strings that several keys hold.",
-        group: Group::String,
-        tips: &["request_policy:multi_shard"],
-        arguments: &[key("key", 0).multiple()],
-        handler: Handler::Read(strings::mget),
-        ..BASE
-    },
-    Command {
-        name: "mset",
-        arity: -3,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, -1, 2, key_flags!(OW UPDATE))],
-        categories: categories!(STRING),
-        since: "1.0.1",
-        complexity: "O(N) in the number of keys",
-        summary: "Gives several keys string values.",
-        group: Group::String,
-        tips: &["request_policy:multi_shard", "response_policy:all_succeeded"],
-        arguments: &[block("key_value", &[key("key", 0), arg("value", "string")]).multiple()],
-        handler: Handler::Write(strings::mset),
-        ..BASE
-    },
-    Command {
-        name: "msetex",
-        level: 6,
-        arity: -4,
-        flags: flags!(WRITE DENYOOM MOVABLEKEYS),
-        keys: &[KeySpec {
+        ]),
+    read(STRING, "mget", -2, flags!(READONLY FAST), strings::mget)
+        .keys(&[range(1, -1, 1, key_flags!(RO ACCESS))])
+        .complexity("O(N) in the number of keys")
+        .summary("Returns the strings that several keys hold.")
+        .tips(&["request_policy:multi_shard"])
+        .arguments(&[key("key", 0).multiple()]),
+    write(STRING, "mset", -3, flags!(WRITE DENYOOM), strings::mset)
+        .keys(&[range(1, -1, 2, key_flags!(OW UPDATE))])
+        .since("1.0.1")
+        .complexity("O(N) in the number of keys")
+        .summary("Gives several keys string values.")
+        .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
+        .arguments(&[block("key_value", &[key("key", 0), arg("value", "string")]).multiple()]),
+    write(STRING, "msetex", -4, flags!(WRITE DENYOOM MOVABLEKEYS), strings::msetex)
+        .level(6)
+        .keys(&[KeySpec {
             flags: key_flags!(OW UPDATE),
             begin: BeginSearch::Index(1),
             find: FindKeys::KeyNum { number: 0, first: 1, step: 2 },
-        }],
-        categories: categories!(STRING),
-        since: "8.4.0",
-        complexity: "O(N) in the number of keys",
-        summary: "Gives several keys string values that expire together.",
-        group: Group::String,
-        tips: &["request_policy:multi_shard", "response_policy:all_succeeded"],
-        arguments: &[
+        }])
+        .since("8.4.0")
+        .complexity("O(N) in the number of keys")
+        .summary("Gives several keys string values that expire together.")
+        .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
+        .arguments(&[
             arg("numkeys", "integer"),
             block("data", &[key("key", 0), arg("value", "string")]).multiple(),
             EXISTENCE,
             TIME_OR_KEEP,
-        ],
-        handler: Handler::Write(strings::msetex),
-        ..BASE
-    },
-    Command {
-        name: "msetnx",
-        arity: -3,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, -1, 2, key_flags!(OW INSERT))],
-        categories: categories!(STRING),
-        since: "1.0.1",
-        complexity: "O(N) in the number of keys",
-        summary: "Gives several keys string values if none of them exists.",
-        group: Group::String,
-        tips: &["request_policy:multi_shard", "response_policy:agg_min"],
-        arguments: &[block("key_value", &[key("key", 0), arg("value", "string")]).multiple()],
-        handler: Handler::Write(strings::msetnx),
-        ..BASE
-    },
-    Command {
-        name: "psetex",
-        arity: 4,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(OW UPDATE))],
-        categories: categories!(STRING),
-        since: "2.6.0",
-        summary: "Gives a key a string value that expires in so many milliseconds.",
-        group: Group::String,
-        arguments: &[key("key", 0), arg("milliseconds", "integer"), arg("value", "string")],
-        handler: Handler::Write(strings::psetex),
-        ..BASE
-    },
-    Command {
-        name: "set",
-        arity: -3,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(RW ACCESS UPDATE VARIABLE_FLAGS))],
-        categories: categories!(STRING),
-        since: "1.0.0",
-        summary: "Gives a key a string value, with conditions and an expiry if wanted.",
-        group: Group::String,
-        arguments: &[
+        ]),
+    write(STRING, "msetnx", -3, flags!(WRITE DENYOOM), strings::msetnx)
+        .keys(&[range(1, -1, 2, key_flags!(OW INSERT))])
+        .since("1.0.1")
+        .complexity("O(N) in the number of keys")
+        .summary("Gives several keys string values if none of them exists.")
+        .tips(&["request_policy:multi_shard", "response_policy:agg_min"])
+        .arguments(&[block("key_value", &[key("key", 0), arg("value", "string")]).multiple()]),
+    write(STRING, "psetex", 4, flags!(WRITE DENYOOM), strings::psetex)
+        .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])
+        .since("2.6.0")
+        .summary("Gives a key a string value that expires in so many milliseconds.")
+        .arguments(&[key("key", 0), arg("milliseconds", "integer"), arg("value", "string")]),
+    write(STRING, "set", -3, flags!(WRITE DENYOOM), strings::set)
+        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE VARIABLE_FLAGS))])
+        .summary("Gives a key a string value, with conditions and an expiry if wanted.")
+        .arguments(&[
             key("key", 0),
             arg("value", "string"),
             one_of("condition", &[token("nx", "NX"), token("xx", "XX")]).optional(),
@@ -426,75 +230,30 @@ pub(super) static STRINGS: &[Command] = &[
                 ],
             )
             .optional(),
-        ],
-        handler: Handler::Write(strings::set),
-        ..BASE
-    },
-    Command {
-        name: "setex",
-        arity: 4,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(OW UPDATE))],
-        categories: categories!(STRING),
-        since: "2.0.0",
-        summary: "Gives a key a string value that expires in so many seconds.",
-        group: Group::String,
-        arguments: &[key("key", 0), arg("seconds", "integer"), arg("value", "string")],
-        handler: Handler::Write(strings::setex),
-        ..BASE
-    },
-    Command {
-        name: "setnx",
-        arity: 3,
-        flags: flags!(WRITE DENYOOM FAST),
-        keys: &[range(1, 0, 1, key_flags!(OW INSERT))],
-        categories: categories!(STRING),
-        since: "1.0.0",
-        summary: "Gives a key a string value if it does not exist.",
-        group: Group::String,
-        arguments: &[key("key", 0), arg("value", "string")],
-        handler: Handler::Write(strings::setnx),
-        ..BASE
-    },
-    Command {
-        name: "setrange",
-        arity: 4,
-        flags: flags!(WRITE DENYOOM),
-        keys: &[range(1, 0, 1, key_flags!(RW UPDATE))],
-        categories: categories!(STRING),
-        since: "2.2.0",
-        complexity: "O(N) in the length of the string",
-        summary: "Overwrites a part of a string.",
-        group: Group::String,
-        arguments: &[key("key", 0), arg("offset", "integer"), arg("value", "string")],
-        handler: Handler::Write(strings::setrange),
-        ..BASE
-    },
-    Command {
-        name: "strlen",
-        arity: 2,
-        flags: flags!(READONLY FAST),
-        keys: &[range(1, 0, 1, key_flags!(RO))],
-        categories: categories!(STRING),
-        since: "2.2.0",
-        summary: "Tells the length of a string.",
-        group: Group::String,
-        arguments: &[key("key", 0)],
-        handler: Handler::Read(strings::strlen),
-        ..BASE
-    },
-    Command {
-        name: "substr",
-        arity: 4,
-        flags: flags!(READONLY),
-        keys: &[range(1, 0, 1, key_flags!(RO ACCESS))],
-        categories: categories!(STRING),
-        since: "1.0.0",
-        complexity: "O(N) in the number of bytes returned",
-        summary: "Returns a part of a string.",
-        group: Group::String,
-        arguments: &[key("key", 0), arg("start", "integer"), arg("end", "integer")],
-        handler: Handler::Read(strings::getrange),
-        ..BASE
-    },
+        ]),
+    write(STRING, "setex", 4, flags!(WRITE DENYOOM), strings::setex)
+        .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])
+        .since("2.0.0")
+        .summary("Gives a key a string value that expires in so many seconds.")
+        .arguments(&[key("key", 0), arg("seconds", "integer"), arg("value", "string")]),
+    write(STRING, "setnx", 3, flags!(WRITE DENYOOM FAST), strings::setnx)
+        .keys(&[range(1, 0, 1, key_flags!(OW INSERT))])
+        .summary("Gives a key a string value if it does not exist.")
+        .arguments(&[key("key", 0), arg("value", "string")]),
+    write(STRING, "setrange", 4, flags!(WRITE DENYOOM), strings::setrange)
+        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .since("2.2.0")
+        .complexity("O(N) in the length of the string")
+        .summary("Overwrites a part of a string.")
+        .arguments(&[key("key", 0), arg("offset", "integer"), arg("value", "string")]),
+    read(STRING, "strlen", 2, flags!(READONLY FAST), strings::strlen)
+        .keys(&[range(1, 0, 1, key_flags!(RO))])
+        .since("2.2.0")
+        .summary("Tells the length of a string.")
+        .arguments(&[key("key", 0)]),
+    read(STRING, "substr", 4, flags!(READONLY), strings::getrange)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .complexity("O(N) in the number of bytes returned")
+        .summary("Returns a part of a string.")
+        .arguments(&[key("key", 0), arg("start", "integer"), arg("end", "integer")]),
 ];

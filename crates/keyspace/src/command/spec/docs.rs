@@ -1,0 +1,85 @@
+//! The arguments and groups that `COMMAND DOCS` reports.
+
+use super::ArgumentFlags;
+
+/// An argument, for `COMMAND DOCS`.
+#[derive(Clone, Copy, Debug)]
+pub struct Argument {
+    /// Its name.
+    pub name: &'static str,
+    /// Its type, as `COMMAND DOCS` calls it.
+    pub kind: &'static str,
+    /// The keyword that precedes it or stands for it; empty if there is none.
+    pub token: &'static str,
+    /// Which key specification finds it, if it is a key.
+    pub key_spec: Option<u8>,
+    /// Whether it is optional, and whether it may repeat.
+    pub flags: ArgumentFlags,
+    /// The nested arguments of a `block` or a `oneof`.
+    pub arguments: &'static [Argument],
+}
+
+/// A command group, as in `COMMAND DOCS`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Group {
+    /// Bitmaps.
+    Bitmap,
+    /// Cluster management.
+    Cluster,
+    /// Connection management.
+    Connection,
+    /// Keys of any type.
+    Generic,
+    /// Geospatial indexes.
+    Geo,
+    /// Hashes.
+    Hash,
+    /// HyperLogLog.
+    Hyperloglog,
+    /// Lists.
+    List,
+    /// Pub/Sub.
+    Pubsub,
+    /// Scripts and functions.
+    Scripting,
+    /// Redis Sentinel.
+    Sentinel,
+    /// Server management.
+    Server,
+    /// Sets.
+    Set,
+    /// Sorted sets.
+    SortedSet,
+    /// Streams.
+    Stream,
+    /// Strings.
+    String,
+    /// Transactions.
+    Transactions,
+}
+
+impl Group {
+    /// The name in `COMMAND DOCS`.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Bitmap => "bitmap",
+            Self::Cluster => "cluster",
+            Self::Connection => "connection",
+            Self::Generic => "generic",
+            Self::Geo => "geo",
+            Self::Hash => "hash",
+            Self::Hyperloglog => "hyperloglog",
+            Self::List => "list",
+            Self::Pubsub => "pubsub",
+            Self::Scripting => "scripting",
+            Self::Sentinel => "sentinel",
+            Self::Server => "server",
+            Self::Set => "set",
+            Self::SortedSet => "sorted-set",
+            Self::Stream => "stream",
+            Self::String => "string",
+            Self::Transactions => "transactions",
+        }
+    }
+}

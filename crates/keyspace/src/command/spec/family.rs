@@ -1,0 +1,107 @@
+//! The constructors of records. The optional fields have setters of the same name.
+
+use quorate_data::level::OLDEST;
+
+use super::*;
+
+/// What related commands have in common.
+#[derive(Clone, Copy)]
+pub(crate) struct Family {
+    group: Group,
+    categories: Categories,
+}
+
+impl Family {
+    pub(crate) const fn new(group: Group, categories: Categories) -> Self {
+        Self { group, categories }
+    }
+}
+
+/// A command that the session executes.
+pub(crate) const fn session(family: Family, name: &'static str, arity: i32, flags: Flags) -> Command {
+    Command {
+        name,
+        level: OLDEST,
+        arity,
+        flags,
+        blocks: None,
+        keys: &[],
+        categories: family.categories,
+        since: "1.0.0",
+        complexity: "O(1)",
+        summary: "",
+        group: family.group,
+        tips: &[],
+        arguments: &[],
+        subcommands: &[],
+        handler: Handler::Session,
+    }
+}
+
+/// See [`Handler::Read`].
+pub(crate) const fn read(of: Family, name: &'static str, arity: i32, flags: Flags, run: ReadFn) -> Command {
+    Command { handler: Handler::Read(run), ..session(of, name, arity, flags) }
+}
+
+/// See [`Handler::Write`].
+pub(crate) const fn write(of: Family, name: &'static str, arity: i32, flags: Flags, run: WriteFn) -> Command {
+    Command { handler: Handler::Write(run), ..session(of, name, arity, flags) }
+}
+
+/// See [`Handler::Connection`].
+pub(crate) const fn connection(
+    of: Family,
+    name: &'static str,
+    arity: i32,
+    flags: Flags,
+    run: ReadFn,
+) -> Command {
+    Command { handler: Handler::Connection(run), ..session(of, name, arity, flags) }
+}
+
+/// A command that needs one of these subcommands.
+pub(crate) const fn container(
+    of: Family,
+    name: &'static str,
+    flags: Flags,
+    subcommands: &'static [Command],
+) -> Command {
+    Command { handler: Handler::Container, subcommands, ..session(of, name, -2, flags) }
+}
+
+impl Command {
+    /// Turns a read into [`Handler::ReadOrBlock`].
+    pub(crate) const fn or_block(self, wait: WriteFn) -> Self {
+        let Handler::Read(read) = self.handler else { panic!("the command is not a read") };
+        Self { handler: Handler::ReadOrBlock { read, wait }, ..self }
+    }
+
+    /// Turns a command of the session into [`Handler::SessionOrWrite`].
+    pub(crate) const fn or_write(self, run: WriteFn) -> Self {
+        Self { handler: Handler::SessionOrWrite(run), ..self }
+    }
+}
+
+macro_rules! setters {
+    ($record:ty; $($field:ident: $type:ty $(=> $wrap:ident)?,)*) => {
+        impl $record {$(
+            pub(crate) const fn $field(self, $field: $type) -> Self {
+                Self { $field$(: $wrap($field))?, ..self }
+            }
+        )*}
+    };
+}
+
+setters! {
+    Command;
+    level: u16,
+    blocks: ArgsPredicate => Some,
+    keys: &'static [KeySpec],
+    categories: Categories,
+    since: &'static str,
+    complexity: &'static str,
+    summary: &'static str,
+    tips: &'static [&'static str],
+    arguments: &'static [Argument],
+    subcommands: &'static [Command],
+}

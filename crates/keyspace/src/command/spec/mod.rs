@@ -1,0 +1,154 @@
+//! [`Command`]: the record that describes a command. A feature asks the record, never the name.
+
+mod docs;
+pub(super) mod family;
+mod flags;
+mod keys;
+
+use quorate_data::error::CommandError;
+use quorate_data::level::{NEWEST, behaviour};
+
+pub use self::{docs::*, flags::*, keys::*};
+use super::context::{ReadCtx, WriteCtx};
+use super::reply::Reply;
+
+/// The handler of a read-only command.
+pub type ReadFn = fn(&ReadCtx<'_>, &mut Reply<'_>) -> Result<(), CommandError>;
+
+/// The handler of a write command.
+pub type WriteFn = fn(&mut WriteCtx<'_>, &mut Reply<'_>) -> Result<(), CommandError>;
+
+/// A predicate on the arguments of a command.
+pub type ArgsPredicate = fn(&[&[u8]]) -> bool;
+
+/// What executes a command.
+#[derive(Clone, Copy, Debug)]
+pub enum Handler {
+    /// A function that reads the state.
+    Read(ReadFn),
+    /// A function that changes the state. It runs only from a log entry.
+    Write(WriteFn),
+    /// A read that runs from a log entry if its arguments [ask to block](Command::may_block).
+    ReadOrBlock {
+        /// The non-blocking handler.
+        read: ReadFn,
+        /// The blocking handler.
+        wait: WriteFn,
+    },
+    /// The session replies at once. In a transaction, this function replies in the command's position.
+    Connection(ReadFn),
+    /// The session executes it outside of the log. In a transaction or a script, this function runs from the log entry (R18).
+    SessionOrWrite(WriteFn),
+    /// Only the session.
+    Session,
+    /// One of its subcommands.
+    Container,
+}
+
+/// The definition of a command.
+#[derive(Debug)]
+pub struct Command {
+    /// The lower-case name. A subcommand includes its container: `config|get`.
+    pub name: &'static str,
+    /// The first [cluster version](quorate_data::level) at which apply knows the command.
+    pub level: u16,
+    /// The number of arguments, including the name(s). A negative number is a minimum.
+    pub arity: i32,
+    /// The command flags.
+    pub flags: Flags,
+    /// Whether the arguments ask to block. If `None`, a command with the `BLOCKING` flag always may.
+    pub blocks: Option<ArgsPredicate>,
+    /// The key specifications.
+    pub keys: &'static [KeySpec],
+    /// The ACL categories, except those implied by `flags`.
+    pub categories: Categories,
+    /// The Redis version that introduced it.
+    pub since: &'static str,
+    /// The time complexity.
+    pub complexity: &'static str,
+    /// A one-line description, for `COMMAND DOCS`.
+    pub summary: &'static str,
+    /// The documentation group.
+    pub group: Group,
+    /// Hints for clients, mainly cluster clients.
+    pub tips: &'static [&'static str],
+    /// The arguments, for `COMMAND DOCS`.
+    pub arguments: &'static [Argument],
+    /// The subcommands of a container.
+    pub subcommands: &'static [Command],
+    /// What executes it.
+    pub handler: Handler,
+}
+
+impl Command {
+    /// Whether the command may block with these arguments.
+    #[must_use]
+    pub fn may_block(&self, args: &[&[u8]]) -> bool {
+        self.flags.contains(Flags::BLOCKING) && self.blocks.is_none_or(|waits| waits(args))
+    }
+
+    /// The name without the container's.
+    #[must_use]
+    pub fn short_name(&self) -> &'static str {
+        self.name.split_once('|').map_or(self.name, |(_, name)| name)
+    }
+
+    /// The subcommands that COMMAND lists. Redis treats those of DEBUG as plain arguments.
+    #[must_use]
+    pub fn listed_subcommands(&self) -> &'static [Command] {
+        if self.name == "debug" { &[] } else { self.subcommands }
+    }
+
+    /// Whether this number of arguments, including the names, matches the arity.
+    #[must_use]
+    pub fn accepts_arg_count(&self, args: usize) -> bool {
+        let wanted = self.arity.unsigned_abs() as usize;
+        if self.arity < 0 { args >= wanted } else { args == wanted }
+    }
+
+    /// All ACL categories, including those implied by the flags.
+    #[must_use]
+    pub fn all_categories(&self) -> Categories {
+        let mut all = self.categories;
+        all.set(Categories::WRITE, all.contains(Categories::WRITE) || self.flags.contains(Flags::WRITE));
+        let reads = self.flags.contains(Flags::READONLY) && !all.contains(Categories::SCRIPTING);
+        all.set(Categories::READ, all.contains(Categories::READ) || reads);
+        let admin = self.flags.contains(Flags::ADMIN);
+        all.set(Categories::ADMIN, all.contains(Categories::ADMIN) || admin);
+        all.set(Categories::DANGEROUS, all.contains(Categories::DANGEROUS) || admin);
+        all.set(Categories::PUBSUB, all.contains(Categories::PUBSUB) || self.flags.contains(Flags::PUBSUB));
+        all.set(
+            Categories::BLOCKING,
+            all.contains(Categories::BLOCKING) || self.flags.contains(Flags::BLOCKING),
+        );
+        let fast = self.flags.contains(Flags::FAST);
+        all.set(Categories::FAST, fast);
+        all.set(Categories::SLOW, !fast);
+        all
+    }
+
+    /// Whether it changes the state, and therefore goes through the log.
+    #[must_use]
+    pub fn is_write(&self) -> bool {
+        matches!(self.handler, Handler::Write(_))
+    }
+
+    /// The indexes of the keys in `args`, which includes the name and has the right arity.
+    ///
+    /// # Errors
+    /// If a `numkeys` argument is not a number or exceeds the remaining arguments.
+    pub fn key_positions(&self, args: &[&[u8]]) -> Result<KeyPositions, CommandError> {
+        let mut positions = KeyPositions::new();
+        for spec in self.keys {
+            spec.positions(args, behaviour(NEWEST), &mut positions)?;
+        }
+        Ok(positions)
+    }
+
+    /// The hash slot of the first key; `None` if there is no key.
+    #[must_use]
+    pub fn slot(&self, args: &[&[u8]]) -> Option<u16> {
+        let positions = self.key_positions(args).ok()?;
+        positions.first().map(|&i| crate::state::slot::slot(args[i]))
+    }
+}
