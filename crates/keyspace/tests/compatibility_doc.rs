@@ -1,4 +1,4 @@
-//! docs/reference/redis-commands.md matches the command lists, and the lists match the command table.
+//! docs/reference/redis-commands.md matches the command table.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a test that reads a document")]
 
 use std::collections::BTreeMap;
@@ -6,7 +6,7 @@ use std::path::Path;
 
 use quorate_keyspace::command::{
     Command, Group,
-    compatibility::{REDIS_7_2, Support, entries, markdown},
+    compatibility::{Support, entries, markdown},
     resolve, table,
 };
 
@@ -35,29 +35,18 @@ fn in_table() -> BTreeMap<&'static str, &'static Command> {
 }
 
 #[test]
-fn every_command_is_named_and_what_is_named_is_there() {
-    let table = in_table();
-    for (group, entries) in REDIS_7_2 {
-        for entry in *entries {
-            let name = entry.name;
-            let is_there = matches!(entry.state, Support::Complete | Support::Partial);
-            assert_eq!(
-                table.contains_key(name),
-                is_there,
-                "{name} is {:?}: is it in the table?",
-                entry.state
-            );
-            assert!(entry.state == Support::Complete || !entry.note.is_empty(), "{name}: why?");
-            assert!(!entry.note.contains(['|', '\n']), "{name}: its note breaks the document's table");
-            if let Some(command) = table.get(name) {
-                assert_eq!(command.group, *group, "{name}: the document has it in another family");
-            }
-        }
+fn every_command_has_one_row() {
+    let (table, document) = (in_table(), markdown());
+    for entry in entries() {
+        let name = entry.name;
+        assert_eq!(table.contains_key(name), entry.state != Support::Absent, "{name} is {:?}", entry.state);
+        assert!(entry.state == Support::Complete || !entry.note.is_empty(), "{name}: why?");
+        assert!(!entry.note.contains(['|', '\n']), "{name}: its note breaks the document's table");
     }
-    let named: BTreeMap<_, _> = entries().map(|entry| (entry.name, entry.state)).collect();
-    assert_eq!(named.len(), entries().count(), "a command is named twice");
-    for name in table.keys() {
-        assert!(named.contains_key(name), "{name} is in the table: name it in command/compatibility");
+    for name in table.keys().map(|name| name.to_uppercase().replace('|', " ")) {
+        let rows =
+            ["complete", "partial"].map(|state| document.matches(&format!("| `{name}` | {state} |")).count());
+        assert_eq!(rows[0] + rows[1], 1, "{name}: has its group a section?");
     }
 }
 
@@ -66,8 +55,8 @@ fn the_list_is_whole() {
     let table = in_table();
     let is_newer = |name: &str| table.get(name).is_some_and(|command| command.since > "7.3");
     let count = |group: Group| {
-        let (_, entries) = REDIS_7_2.iter().find(|(other, _)| *other == group).unwrap();
-        let of_7_2: Vec<_> = entries.iter().filter(|entry| !is_newer(entry.name)).collect();
+        let of_7_2: Vec<_> =
+            entries().filter(|entry| entry.group == group && !is_newer(entry.name)).collect();
         (of_7_2.iter().filter(|entry| !entry.name.contains('|')).count(), of_7_2.len())
     };
     // Commands, and with their subcommands, of Redis 7.2.
@@ -76,10 +65,6 @@ fn the_list_is_whole() {
     assert_eq!(count(Group::SortedSet), (35, 35));
     assert_eq!(count(Group::Stream), (15, 25));
     assert_eq!(entries().filter(|entry| !entry.name.contains('|') && !is_newer(entry.name)).count(), 242);
-    for (_, entries) in REDIS_7_2 {
-        // Subcommands follow their container, so `command|list` precedes `commandlog`.
-        assert!(entries.is_sorted_by_key(|entry| entry.name.replace('|', " ")), "{}", entries[0].name);
-    }
 }
 
 #[test]

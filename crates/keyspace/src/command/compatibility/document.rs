@@ -2,19 +2,40 @@
 
 use std::fmt::Write;
 
-use super::{Entry, REDIS_7_2, Support, entries};
-use crate::command::{Group, table};
+use super::{Entry, Support, entries};
+use crate::command::{Group, lookup};
 
 /// The text before the tables.
 const INTRODUCTION: &str = concat!(include_str!("introduction.md"), include_str!("newer.md"));
+
+/// The sections of the page.
+const SECTIONS: &[(Group, &str)] = &[
+    (Group::String, "Strings"),
+    (Group::Bitmap, "Bitmaps"),
+    (Group::Hyperloglog, "HyperLogLog"),
+    (Group::List, "Lists"),
+    (Group::Set, "Sets"),
+    (Group::Hash, "Hashes"),
+    (Group::SortedSet, "Sorted sets"),
+    (Group::Geo, "Geospatial"),
+    (Group::Stream, "Streams"),
+    (Group::Generic, "Keys"),
+    (Group::Scripting, "Scripts and functions"),
+    (Group::Transactions, "Transactions"),
+    (Group::Connection, "Connections"),
+    (Group::Pubsub, "Publish and subscribe"),
+    (Group::Server, "Server"),
+    (Group::Cluster, "Cluster"),
+    (Group::Sentinel, "Sentinel"),
+];
 
 /// The expected contents of `docs/reference/redis-commands.md`.
 #[must_use]
 pub fn markdown() -> String {
     let mut out = INTRODUCTION.to_owned();
     overview(&mut out);
-    for (group, entries) in REDIS_7_2 {
-        group_table(&mut out, *group, entries);
+    for (group, title) in SECTIONS {
+        group_table(&mut out, *group, title);
     }
     extra_subcommands(&mut out);
     out
@@ -23,8 +44,9 @@ pub fn markdown() -> String {
 fn overview(out: &mut String) {
     out.push_str("\n## Commands\n\nAll commands and subcommands of Redis 7.2, and the newer ones that Quorate supports, by group:\n\n");
     out.push_str("| group | complete | partial | absent |\n|---|---|---|---|\n");
-    for (group, entries) in REDIS_7_2 {
-        row(out, &format!("[{}](#{})", title(*group), anchor(*group)), entries.iter());
+    for (group, title) in SECTIONS {
+        let link = format!("[{title}](#{})", title.to_ascii_lowercase().replace(' ', "-"));
+        row(out, &link, entries().filter(|entry| entry.group == *group));
     }
     row(out, "all", entries());
 }
@@ -42,9 +64,9 @@ fn row<'a>(out: &mut String, name: &str, entries: impl Iterator<Item = &'a Entry
     let _ = writeln!(out, "| {name} | {complete} | {partial} | {absent} |");
 }
 
-fn group_table(out: &mut String, group: Group, entries: &[Entry]) {
-    let _ = write!(out, "\n### {}\n\n| command | | |\n|---|---|---|\n", title(group));
-    for entry in entries {
+fn group_table(out: &mut String, group: Group, title: &str) {
+    let _ = write!(out, "\n### {title}\n\n| command | | |\n|---|---|---|\n");
+    for entry in entries().filter(|entry| entry.group == group) {
         let state = match entry.state {
             Support::Complete => "complete",
             Support::Partial => "partial",
@@ -58,7 +80,7 @@ fn group_table(out: &mut String, group: Group, entries: &[Entry]) {
 fn extra_subcommands(out: &mut String) {
     for (title, container) in [("DEBUG subcommands", "debug"), ("QUORATE subcommands", "quorate")] {
         let _ = write!(out, "\n### {title}\n\n| command | |\n|---|---|\n");
-        let containers = table::all().filter(|command| command.name == container);
+        let containers = lookup(container.as_bytes()).into_iter();
         for sub in containers.flat_map(|command| command.subcommands) {
             let _ = writeln!(out, "| `{}` | {} |", display_name(sub.name), sub.summary);
         }
@@ -74,30 +96,4 @@ fn sentence(note: &str) -> String {
     let Some(first) = note.chars().next() else { return String::new() };
     let end = if note.ends_with('.') { "" } else { "." };
     format!("{}{}{end}", first.to_ascii_uppercase(), &note[first.len_utf8()..])
-}
-
-fn title(group: Group) -> &'static str {
-    match group {
-        Group::Bitmap => "Bitmaps",
-        Group::Cluster => "Cluster",
-        Group::Connection => "Connections",
-        Group::Generic => "Keys",
-        Group::Geo => "Geospatial",
-        Group::Hash => "Hashes",
-        Group::Hyperloglog => "HyperLogLog",
-        Group::List => "Lists",
-        Group::Pubsub => "Publish and subscribe",
-        Group::Scripting => "Scripts and functions",
-        Group::Sentinel => "Sentinel",
-        Group::Server => "Server",
-        Group::Set => "Sets",
-        Group::SortedSet => "Sorted sets",
-        Group::Stream => "Streams",
-        Group::String => "Strings",
-        Group::Transactions => "Transactions",
-    }
-}
-
-fn anchor(group: Group) -> String {
-    title(group).to_ascii_lowercase().replace(' ', "-")
 }

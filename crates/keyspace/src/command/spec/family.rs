@@ -34,6 +34,8 @@ pub(crate) const fn session(family: Family, name: &'static str, arity: i32, flag
         tips: &[],
         arguments: &[],
         subcommands: &[],
+        note: "",
+        is_partial: false,
         handler: Handler::Session,
     }
 }
@@ -70,6 +72,10 @@ pub(crate) const fn container(
 }
 
 impl Command {
+    pub(crate) const fn partial(self, note: &'static str) -> Self {
+        Self { note, is_partial: true, ..self }
+    }
+
     /// Turns a read into [`Handler::ReadOrBlock`].
     pub(crate) const fn or_block(self, wait: WriteFn) -> Self {
         let Handler::Read(read) = self.handler else { panic!("the command is not a read") };
@@ -103,5 +109,6 @@ setters! {
     summary: &'static str,
     tips: &'static [&'static str],
     arguments: &'static [Argument],
+    note: &'static str,
     subcommands: &'static [Command],
 }

@@ -76,6 +76,10 @@ pub struct Command {
     pub arguments: &'static [Argument],
     /// The subcommands of a container.
     pub subcommands: &'static [Command],
+    /// How it differs from Redis 7.2, for the generated reference.
+    pub note: &'static str,
+    /// It does only what its note describes.
+    pub is_partial: bool,
     /// What executes it.
     pub handler: Handler,
 }

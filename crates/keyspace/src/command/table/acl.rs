@@ -5,6 +5,9 @@ use crate::command::acl;
 
 const ACL: Family = Family::new(Group::Server, categories!());
 
+const NO_ACL_FILE: &str = "Fails, as in Redis without an ACL file. Users are stored in the Raft log, and are durable when ACL \
+     SETUSER replies.";
+
 /// The flags of the non-administrative subcommands.
 const OPEN: Flags = flags!(NOSCRIPT LOADING STALE);
 
@@ -19,12 +22,14 @@ static ACL_SUBCOMMANDS: &[Command] = &[
     read(ACL, "acl|cat", -2, OPEN, acl::cat)
         .since("6.0.0")
         .summary("Lists the categories of commands, or the commands of one.")
-        .arguments(&[arg("category", "string").optional()]),
+        .arguments(&[arg("category", "string").optional()])
+        .note("Commands are listed in the order of the command table."),
     write(ACL, "acl|deluser", -3, ADMIN, acl::deluser)
         .since("6.0.0")
         .complexity("O(N) in the number of users")
         .summary("Deletes users and closes their connections, on every node.")
-        .arguments(&[arg("username", "string").multiple()]),
+        .arguments(&[arg("username", "string").multiple()])
+        .note("Takes effect on each node as soon as that node applies the command."),
     read(ACL, "acl|dryrun", -4, ADMIN, acl::dryrun)
         .since("7.0.0")
         .summary("Tells whether a user may do what a command line says, without doing it.")
@@ -50,21 +55,29 @@ static ACL_SUBCOMMANDS: &[Command] = &[
     session(ACL, "acl|load", 2, ADMIN)
         .since("6.0.0")
         .complexity("O(N) in the number of users")
-        .summary("Fails: users are in the log, not in a file."),
+        .summary("Fails: users are in the log, not in a file.")
+        .note(NO_ACL_FILE),
     session(ACL, "acl|log", -2, ADMIN)
         .since("6.0.0")
         .complexity("O(N) in the number of entries told")
         .summary("Tells what was refused lately on this node.")
-        .arguments(&[one_of("operation", &[arg("count", "integer"), token("reset", "RESET")]).optional()]),
+        .arguments(&[one_of("operation", &[arg("count", "integer"), token("reset", "RESET")]).optional()])
+        .note("Shows the denials on this node. Names and keys are truncated to 1024 bytes."),
     session(ACL, "acl|save", 2, ADMIN)
         .since("6.0.0")
         .complexity("O(N) in the number of users")
-        .summary("Fails: users are in the log, not in a file."),
+        .summary("Fails: users are in the log, not in a file.")
+        .note(NO_ACL_FILE),
     write(ACL, "acl|setuser", -3, ADMIN, acl::setuser)
         .since("6.0.0")
         .complexity("O(N) in the number of rules")
         .summary("Makes or changes a user, on every node.")
-        .arguments(&[arg("username", "string"), arg("rule", "string").optional().multiple()]),
+        .arguments(&[arg("username", "string"), arg("rule", "string").optional().multiple()])
+        .note(
+            "Takes effect on every node at the same Raft log entry, which contains passwords only as \
+             SHA-256 hashes. A user's rules may take up to 1 MiB. Rules may name Redis commands that Quorate \
+             does not implement.",
+        ),
     read(ACL, "acl|users", 2, ADMIN, acl::users)
         .since("6.0.0")
         .complexity("O(N) in the number of users")

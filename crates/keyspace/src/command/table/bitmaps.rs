@@ -50,7 +50,8 @@ pub(super) static COMMANDS: &[Command] = &[
             )
             .optional()
             .multiple(),
-        ]),
+        ])
+        .note("A command that changes no bit leaves the encoding unchanged."),
     read(BITMAP, "bitfield_ro", -2, flags!(READONLY FAST), bitmaps::bitfield_ro)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("6.0.0")
@@ -113,7 +114,8 @@ pub(super) static COMMANDS: &[Command] = &[
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .since("2.2.0")
         .summary("Sets or clears a bit of a string.")
-        .arguments(&[key("key", 0), OFFSET, arg("value", "integer")]),
+        .arguments(&[key("key", 0), OFFSET, arg("value", "integer")])
+        .note("A command that changes no bit leaves the encoding unchanged."),
 ];
 
 const ENCODING: Argument = arg("encoding", "string");

@@ -57,7 +57,8 @@ pub(super) static COMMANDS: &[Command] = &[
     session(CONNECTION, "auth", -2, flags!(NOSCRIPT LOADING STALE FAST NO_AUTH ALLOW_BUSY))
         .complexity("O(N) in the number of passwords of the user")
         .summary("Proves who the client is.")
-        .arguments(&[arg("username", "string").optional(), arg("password", "string")]),
+        .arguments(&[arg("username", "string").optional(), arg("password", "string")])
+        .note("Fails with LOADING on a node that has not caught up."),
     container(CONNECTION, "client", flags!(), CLIENT_SUBCOMMANDS)
         .categories(categories!())
         .since("2.4.0")
@@ -78,7 +79,8 @@ pub(super) static COMMANDS: &[Command] = &[
                 arg("clientname", "string").after("SETNAME").optional(),
             ],
         )
-        .optional()]),
+        .optional()])
+        .note("Reports the Redis version whose replies Quorate follows."),
     connection(CONNECTION, "ping", -1, flags!(FAST), connection::ping)
         .summary("Answers PONG or the given text.")
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
@@ -90,7 +92,8 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Sets the connection back to how it began."),
     connection(CONNECTION, "select", 2, flags!(LOADING STALE FAST), connection::select)
         .summary("Chooses the database of the connection.")
-        .arguments(&[arg("index", "integer")]),
+        .arguments(&[arg("index", "integer")])
+        .note("The number of databases is set by `databases` when the first node starts."),
 ];
 
 static CLIENT_SUBCOMMANDS: &[Command] = &[
@@ -102,7 +105,8 @@ static CLIENT_SUBCOMMANDS: &[Command] = &[
         .level(7)
         .since("8.0.0")
         .summary("Declares capabilities of the client.")
-        .arguments(&[arg("capability", "string").multiple()]),
+        .arguments(&[arg("capability", "string").multiple()])
+        .note("Every node accepts every command, so a client that declares `redirect` never gets REDIRECT."),
     session(CLIENT, "client|getname", 2, flags!(NOSCRIPT LOADING STALE))
         .since("2.6.9")
         .summary("Tells the connection's name."),
@@ -116,18 +120,25 @@ static CLIENT_SUBCOMMANDS: &[Command] = &[
     session(CLIENT, "client|info", 2, flags!(NOSCRIPT LOADING STALE))
         .since("6.2.0")
         .summary("Describes the connection.")
-        .tips(&["nondeterministic_output"]),
+        .tips(&["nondeterministic_output"])
+        .note("Like CLIENT LIST."),
     session(CLIENT, "client|kill", -3, flags!(ADMIN NOSCRIPT LOADING STALE))
         .since("2.4.0")
         .complexity("O(N) in the number of connections")
         .summary("Closes connections of this node.")
-        .arguments(&[one_of("filter", &[arg("ip:port", "string"), CLIENT_FILTERS])]),
+        .arguments(&[one_of("filter", &[arg("ip:port", "string"), CLIENT_FILTERS])])
+        .note("Affects connections to this node, of the types `normal` and `pubsub`."),
     session(CLIENT, "client|list", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
         .since("2.4.0")
         .complexity("O(N) in the number of connections")
         .summary("Describes the connections of this node.")
         .tips(&["nondeterministic_output"])
-        .arguments(&[CLIENT_FILTERS.optional()]),
+        .arguments(&[CLIENT_FILTERS.optional()])
+        .note(
+            "Lists connections to this node. Ids are unique in the cluster. Fields that do not apply, such \
+             as `fd`, are 0. `rbs` and `rbp` describe the pending replies. A buffer that held a large \
+             command is freed at once, and all buffers are freed after 2 idle seconds.",
+        ),
     session(CLIENT, "client|maint_notifications", -3, flags!(NOSCRIPT LOADING STALE))
         .level(6)
         .since("8.0.0")
@@ -135,7 +146,8 @@ static CLIENT_SUBCOMMANDS: &[Command] = &[
         .arguments(&[
             one_of("enabled", &[token("on", "ON"), token("off", "OFF")]),
             arg("type", "string").after("MOVING-ENDPOINT-TYPE").optional(),
-        ]),
+        ])
+        .note("See [maintenance](../operations/maintenance.md)."),
     session(CLIENT, "client|no-evict", 3, flags!(ADMIN NOSCRIPT LOADING STALE))
         .since("7.0.0")
         .summary("Exempts the connection from being closed for its memory.")
@@ -143,14 +155,18 @@ static CLIENT_SUBCOMMANDS: &[Command] = &[
     session(CLIENT, "client|no-touch", 3, flags!(NOSCRIPT LOADING STALE))
         .since("7.2.0")
         .summary("Lets the connection's reads leave no trace in usage data.")
-        .arguments(&[one_of("enabled", &[token("on", "ON"), token("off", "OFF")])]),
+        .arguments(&[one_of("enabled", &[token("on", "ON"), token("off", "OFF")])])
+        .note("Applies to reads outside transactions. A write counts as an access on every node."),
     session(CLIENT, "client|pause", -3, flags!(ADMIN NOSCRIPT LOADING STALE))
         .since("2.9.50")
         .summary("Lets clients of this node wait.")
         .arguments(&[
             arg("timeout", "integer"),
             one_of("mode", &[token("write", "WRITE"), token("all", "ALL")]).optional(),
-        ]),
+        ])
+        .note(
+            "Pauses the clients of this node. Keys still expire, because other nodes keep serving clients.",
+        ),
     session(CLIENT, "client|reply", 3, flags!(NOSCRIPT LOADING STALE))
         .since("3.2.0")
         .summary("Says whether the connection wants replies.")
@@ -181,7 +197,11 @@ static CLIENT_SUBCOMMANDS: &[Command] = &[
             token("optin", "OPTIN").optional(),
             token("optout", "OPTOUT").optional(),
             token("noloop", "NOLOOP").optional(),
-        ]),
+        ])
+        .note(
+            "After a leader change, and when a node installs a snapshot, clients are told to invalidate \
+             their whole cache. Turning tracking off and on again resets it.",
+        ),
     session(CLIENT, "client|trackinginfo", 2, flags!(NOSCRIPT LOADING STALE))
         .since("6.2.0")
         .summary("Tells what CLIENT TRACKING was asked for."),
@@ -192,9 +212,11 @@ static CLIENT_SUBCOMMANDS: &[Command] = &[
         .arguments(&[
             arg("client-id", "integer"),
             one_of("unblock-type", &[token("timeout", "TIMEOUT"), token("error", "ERROR")]).optional(),
-        ]),
+        ])
+        .note("Affects connections to this node. The blocked command may still be served first."),
     session(CLIENT, "client|unpause", 2, flags!(ADMIN NOSCRIPT LOADING STALE))
         .since("6.2.0")
         .complexity("O(N) in the number of clients that wait")
-        .summary("Lets clients that wait go on."),
+        .summary("Lets clients that wait go on.")
+        .note("Affects the clients of this node."),
 ];

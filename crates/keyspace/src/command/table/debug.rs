@@ -12,7 +12,11 @@ const KEY: &[Argument] = &[arg("key", "string")];
 
 pub(super) static COMMANDS: &[Command] = &[container(DEBUG, "debug", FLAGS, DEBUG_SUBCOMMANDS)
     .complexity("That of the subcommand")
-    .summary("Container for what tests of clients and of the server use.")];
+    .summary("Container for what tests of clients and of the server use.")
+    .partial(
+        "Supports the subcommands listed [below](#debug-subcommands), for testing clients and servers. \
+             Those that crash a server are rejected. `enable-debug-command` must allow it.",
+    )];
 
 static DEBUG_SUBCOMMANDS: &[Command] = &[
     connection(DEBUG, "debug|change-repl-id", 2, FLAGS, debug::nothing_to_do)

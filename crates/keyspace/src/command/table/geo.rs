@@ -64,7 +64,11 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("3.2.0")
         .complexity("O(log(N))")
         .summary("Tells the distance of two places.")
-        .arguments(&[key("key", 0), arg("member1", "string"), arg("member2", "string"), UNIT.optional()]),
+        .arguments(&[key("key", 0), arg("member1", "string"), arg("member2", "string"), UNIT.optional()])
+        .note(
+            "Sine and cosine are computed identically on every platform, so the last digit may differ from \
+             Redis.",
+        ),
     read(GEO, "geohash", -2, flags!(READONLY), geo::geohash)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("3.2.0")
@@ -167,7 +171,8 @@ pub(super) static COMMANDS: &[Command] = &[
             token("withcoord", "WITHCOORD").optional(),
             token("withdist", "WITHDIST").optional(),
             token("withhash", "WITHHASH").optional(),
-        ]),
+        ])
+        .note("The last digit of a distance may differ from Redis."),
     write(GEO, "geosearchstore", -8, flags!(WRITE DENYOOM), geo::geosearchstore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, 0, 1, key_flags!(RO ACCESS))])
         .since("6.2.0")

@@ -28,7 +28,8 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(N) in the number of fields")
         .summary("Returns all fields of a hash with their values.")
         .tips(&["nondeterministic_output_order"])
-        .arguments(&[key("key", 0)]),
+        .arguments(&[key("key", 0)])
+        .note("The order of a large hash depends only on its contents, and is the same on every node."),
     write(HASH, "hincrby", 4, flags!(WRITE DENYOOM FAST), hashes::hincrby)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .since("2.0.0")
@@ -73,7 +74,8 @@ pub(super) static COMMANDS: &[Command] = &[
             key("key", 0),
             block("options", &[arg("count", "integer"), token("withvalues", "WITHVALUES").optional()])
                 .optional(),
-        ]),
+        ])
+        .note("A negative count may ask for up to 2^24 fields."),
     read(HASH, "hscan", -3, flags!(READONLY), hashes::hscan)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("2.8.0")
@@ -86,7 +88,11 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("pattern", "pattern").after("MATCH").optional(),
             arg("count", "integer").after("COUNT").optional(),
             token("novalues", "NOVALUES").optional(),
-        ]),
+        ])
+        .note(
+            "A large hash is scanned in the order of a keyed hash, which is the same on every node. A \
+             cursor remains valid on another node and after a failover.",
+        ),
     write(HASH, "hset", -4, flags!(WRITE DENYOOM FAST), hashes::hset)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("2.0.0")

@@ -11,13 +11,15 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("2.8.9")
         .complexity("O(N) in the number of elements named")
         .summary("Adds elements to a HyperLogLog.")
-        .arguments(&[key("key", 0), arg("element", "string").optional().multiple()]),
+        .arguments(&[key("key", 0), arg("element", "string").optional().multiple()])
+        .note("A command that changes no register leaves the encoding unchanged."),
     read(HYPERLOGLOG, "pfcount", -2, flags!(READONLY MAY_REPLICATE), hyperloglog::pfcount)
         .keys(&[range(1, -1, 1, key_flags!(RW ACCESS))])
         .since("2.8.9")
         .complexity("O(N) in the number of keys, each of which takes some microseconds")
         .summary("Estimates how many different elements are in one or in any of several HyperLogLogs.")
-        .arguments(&[key("key", 0).multiple()]),
+        .arguments(&[key("key", 0).multiple()])
+        .note("A pure read: it does not cache its estimate in the value."),
     write(HYPERLOGLOG, "pfdebug", 3, flags!(WRITE DENYOOM ADMIN), hyperloglog::pfdebug)
         .keys(&[range(2, 0, 1, key_flags!(RW ACCESS))])
         .since("2.8.9")

@@ -5,6 +5,8 @@ use crate::command::{blocking, job_queues};
 
 const QUEUE: Family = Family::new(Group::Generic, categories!(KEYSPACE QUEUE));
 
+const OWN_QUEUES: &str = "Quorate extension: see [job queues](../guides/job-queues.md).";
+
 pub(super) static COMMANDS: &[Command] = &[
     write(QUEUE, "qadd", -3, flags!(WRITE DENYOOM FAST), job_queues::qadd)
         .level(6)
@@ -34,7 +36,8 @@ pub(super) static COMMANDS: &[Command] = &[
                 ],
             )
             .optional(),
-        ]),
+        ])
+        .note(OWN_QUEUES),
     write(QUEUE, "qsaga", -5, flags!(WRITE DENYOOM FAST), job_queues::qsaga)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
@@ -63,7 +66,8 @@ pub(super) static COMMANDS: &[Command] = &[
                 ],
             )
             .multiple(),
-        ]),
+        ])
+        .note(OWN_QUEUES),
     write(QUEUE, "qpop", -3, flags!(WRITE BLOCKING), job_queues::qpop)
         .level(6)
         .blocks(blocking::has_block_option)
@@ -77,28 +81,32 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("group", "string").after("GROUP").optional(),
             arg("count", "integer").after("COUNT").optional(),
             arg("patience", "integer").after("BLOCK").optional(),
-        ]),
+        ])
+        .note(OWN_QUEUES),
     write(QUEUE, "qack", 3, flags!(WRITE FAST), job_queues::qack)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .since("9.0.0")
         .complexity("O(log(N)) with N jobs in the queue.")
         .summary("Ends a job that is done.")
-        .arguments(&[key("key", 0), arg("token", "integer")]),
+        .arguments(&[key("key", 0), arg("token", "integer")])
+        .note(OWN_QUEUES),
     write(QUEUE, "qcomplete", 4, flags!(WRITE DENYOOM FAST), job_queues::qcomplete)
         .level(7)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("9.0.0")
         .complexity("O(log(N)) with N jobs in the queue.")
         .summary("Completes a claimed job and stores its result.")
-        .arguments(&[key("key", 0), arg("token", "integer"), arg("result", "string")]),
+        .arguments(&[key("key", 0), arg("token", "integer"), arg("result", "string")])
+        .note(OWN_QUEUES),
     write(QUEUE, "qmack", -3, flags!(WRITE), job_queues::qmack)
         .level(7)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .since("9.0.0")
         .complexity("O(M log(N)) for M of the N jobs in the queue.")
         .summary("Completes several claimed jobs.")
-        .arguments(&[key("key", 0), arg("token", "integer").multiple()]),
+        .arguments(&[key("key", 0), arg("token", "integer").multiple()])
+        .note(OWN_QUEUES),
     write(QUEUE, "qmcomplete", -4, flags!(WRITE DENYOOM), job_queues::qmcomplete)
         .level(7)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
@@ -108,14 +116,16 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[
             key("key", 0),
             block("job", &[arg("token", "integer"), arg("result", "string")]).multiple(),
-        ]),
+        ])
+        .note(OWN_QUEUES),
     write(QUEUE, "qprogress", 4, flags!(WRITE DENYOOM FAST), job_queues::qprogress)
         .level(7)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("9.0.0")
         .complexity("O(log(N)) with N jobs in the queue.")
         .summary("Stores the progress of a claimed job.")
-        .arguments(&[key("key", 0), arg("token", "integer"), arg("progress", "string")]),
+        .arguments(&[key("key", 0), arg("token", "integer"), arg("progress", "string")])
+        .note(OWN_QUEUES),
     write(QUEUE, "qjob", -4, flags!(WRITE), job_queues::qjob)
         .level(6)
         .keys(&[range(2, 0, 1, key_flags!(RW UPDATE))])
@@ -134,7 +144,8 @@ pub(super) static COMMANDS: &[Command] = &[
             ),
             key("key", 0),
             arg("id", "string").multiple(),
-        ]),
+        ])
+        .note(OWN_QUEUES),
     write(QUEUE, "qset", -4, flags!(WRITE DENYOOM FAST), job_queues::qset)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
@@ -154,7 +165,8 @@ pub(super) static COMMANDS: &[Command] = &[
             block("group-rate", &[arg("group-count", "integer"), arg("group-period", "integer")])
                 .after("GROUPRATE")
                 .optional(),
-        ]),
+        ])
+        .note(OWN_QUEUES),
     read(QUEUE, "qinfo", -2, flags!(READONLY), job_queues::qinfo)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
@@ -180,5 +192,6 @@ pub(super) static COMMANDS: &[Command] = &[
                 ],
             )
             .optional(),
-        ]),
+        ])
+        .note(OWN_QUEUES),
 ];

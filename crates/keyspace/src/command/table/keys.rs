@@ -6,6 +6,8 @@ use crate::command::{blocking, databases, dump, keys, locks, migrate, object};
 const GENERIC: Family = Family::new(Group::Generic, categories!(KEYSPACE));
 const SERVER: Family = Family::new(Group::Server, categories!());
 
+const OWN_LOCKS: &str = "Quorate extension: see [distributed locks](../guides/distributed-locks.md).";
+
 /// The single key, or the keys after `KEYS`.
 const MIGRATE_KEYS: &[KeySpec] = {
     const FLAGS: KeyFlags = key_flags!(RW ACCESS DELETE);
@@ -67,7 +69,8 @@ pub(super) static COMMANDS: &[Command] = &[
             key("key", 0),
             arg("milliseconds", "integer"),
             arg("patience", "integer").after("BLOCK").optional(),
-        ]),
+        ])
+        .note(OWN_LOCKS),
     write(GENERIC, "extend", 4, flags!(WRITE FAST), locks::extend)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
@@ -76,7 +79,8 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary(
             "Keeps a lock or a job for so long from now on at least, or only looks whether a token is valid.",
         )
-        .arguments(&[key("key", 0), arg("token", "integer"), arg("milliseconds", "integer")]),
+        .arguments(&[key("key", 0), arg("token", "integer"), arg("milliseconds", "integer")])
+        .note(OWN_LOCKS),
     write(GENERIC, "release", -3, flags!(WRITE FAST), locks::release)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RM ACCESS DELETE))])
@@ -90,7 +94,8 @@ pub(super) static COMMANDS: &[Command] = &[
                 .optional(),
             arg("pause", "integer").after("DELAY").optional(),
             arg("reason", "string").after("REASON").optional(),
-        ]),
+        ])
+        .note(OWN_LOCKS),
     write(GENERIC, "copy", -3, flags!(WRITE DENYOOM), keys::copy)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS)), range(2, 0, 1, key_flags!(OW UPDATE))])
         .since("6.2.0")
@@ -155,7 +160,8 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(N) in the number of keys of the database")
         .summary("Lists the keys that match a pattern.")
         .tips(&["request_policy:all_shards", "nondeterministic_output_order"])
-        .arguments(&[arg("pattern", "pattern")]),
+        .arguments(&[arg("pattern", "pattern")])
+        .note("Keys are returned in the order of a keyed hash, which is the same on every node."),
     container(SERVER, "memory", flags!(), MEMORY_SUBCOMMANDS)
         .since("4.0.0")
         .complexity("Depends on subcommand.")
@@ -167,7 +173,12 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("That of DUMP and DEL here and of RESTORE there, and O(N) for the way")
         .summary("Moves keys to another server.")
         .tips(&["nondeterministic_output"])
-        .arguments(MIGRATE_ARGUMENTS),
+        .arguments(MIGRATE_ARGUMENTS)
+        .note(
+            "Does not block the server. If a key is written while it is being sent, the write is kept on \
+             the source, and the command sends the key again (with REPLACE) or reports it. Not allowed in \
+             MULTI or scripts.",
+        ),
     write(GENERIC, "move", 3, flags!(WRITE FAST), keys::move_key)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .summary("Moves a key to another database.")
@@ -220,7 +231,8 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0)]),
     read(GENERIC, "randomkey", 1, flags!(READONLY), databases::randomkey)
         .summary("Names some key, each equally likely.")
-        .tips(&["request_policy:all_shards", "nondeterministic_output"]),
+        .tips(&["request_policy:all_shards", "nondeterministic_output"])
+        .note("Never returns an expired key."),
     write(GENERIC, "rename", 3, flags!(WRITE), keys::rename)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(OW UPDATE))])
         .summary("Gives a key another name, replacing what has it.")
@@ -235,7 +247,11 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("2.6.0")
         .complexity("O(N*log(N)) at most in the number of what the value consists of")
         .summary("Makes a key of a value in Redis's serialization.")
-        .arguments(RESTORE_ARGUMENTS),
+        .arguments(RESTORE_ARGUMENTS)
+        .note(
+            "Each node records IDLETIME and FREQ by its own clock. Module values and zipmaps (before Redis \
+             2.6) are rejected.",
+        ),
     write(SERVER, "restore-asking", -4, flags!(WRITE DENYOOM ASKING), dump::restore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])
         .categories(categories!(KEYSPACE DANGEROUS))
@@ -244,7 +260,8 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary(
             "Makes a key of a value in Redis's serialization, as the nodes of a Redis Cluster ask for it.",
         )
-        .arguments(RESTORE_ARGUMENTS),
+        .arguments(RESTORE_ARGUMENTS)
+        .note("Like RESTORE."),
     read(GENERIC, "scan", -2, flags!(READONLY), databases::scan)
         .since("2.8.0")
         .complexity("O(1) per call, O(N) for all keys")
@@ -255,14 +272,21 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("pattern", "pattern").after("MATCH").optional(),
             arg("count", "integer").after("COUNT").optional(),
             arg("type", "string").after("TYPE").optional(),
-        ]),
+        ])
+        .note(
+            "Keys are returned in the order of a keyed hash, which is the same on every node. A cursor \
+             remains valid on another node and after a failover.",
+        ),
     read(GENERIC, "touch", -2, flags!(READONLY FAST), keys::touch)
         .keys(&[range(1, -1, 1, key_flags!(RO))])
         .since("3.2.1")
         .complexity("O(N) in the number of keys")
         .summary("Counts which of the keys exist, as EXISTS does, and marks them as used.")
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
-        .arguments(&[key("key", 0).multiple()]),
+        .arguments(&[key("key", 0).multiple()])
+        .note(
+            "Counts as an access on the node that executes it; in transactions and scripts, on every node.",
+        ),
     read(GENERIC, "ttl", 2, flags!(READONLY FAST), keys::ttl)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .summary("Tells in how many seconds a key expires.")
@@ -278,47 +302,61 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(1) for each key")
         .summary("Removes keys; large values are freed in the background.")
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
-        .arguments(&[key("key", 0).multiple()]),
+        .arguments(&[key("key", 0).multiple()])
+        .note("The same as DEL: both free memory incrementally."),
     session(GENERIC, "wait", 3, flags!(NOSCRIPT))
         .categories(categories!(CONNECTION))
         .since("3.0.0")
         .summary("Waits until replicas have what the connection wrote.")
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])
-        .arguments(&[arg("numreplicas", "integer"), arg("timeout", "integer")]),
+        .arguments(&[arg("numreplicas", "integer"), arg("timeout", "integer")])
+        .note(
+            "Not needed for durability: a write is acknowledged only when a majority has it. Returns the \
+             number of other nodes that have the connection's last write.",
+        ),
     session(GENERIC, "waitaof", 4, flags!(NOSCRIPT))
         .categories(categories!(CONNECTION))
         .since("7.2.0")
         .summary("Waits until the disks of replicas have what the connection wrote.")
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])
-        .arguments(&[arg("numlocal", "integer"), arg("numreplicas", "integer"), arg("timeout", "integer")]),
+        .arguments(&[arg("numlocal", "integer"), arg("numreplicas", "integer"), arg("timeout", "integer")])
+        .note(
+            "The first number is whether this node has fsynced its log, the second is how many other nodes \
+             have.",
+        ),
 ];
 
 static MEMORY_SUBCOMMANDS: &[Command] = &[
     session(SERVER, "memory|doctor", 2, flags!())
         .since("4.0.0")
         .summary("Says in words how the node fares with its memory.")
-        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"]),
+        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
+        .note("The text differs from Redis's."),
     read(SERVER, "memory|help", 2, flags!(LOADING STALE), keys::memory_help)
         .since("4.0.0")
         .summary("Lists the subcommands."),
     session(SERVER, "memory|malloc-stats", 2, flags!())
         .since("4.0.0")
         .summary("Tells what is known of the allocator.")
-        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"]),
+        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
+        .note("The text differs from Redis's."),
     session(SERVER, "memory|purge", 2, flags!())
         .since("4.0.0")
         .summary("Does nothing: the allocator gives pages back by itself.")
-        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"]),
+        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
+        .note("Does nothing: the allocator returns pages to the operating system by itself."),
     session(SERVER, "memory|stats", 2, flags!())
         .since("4.0.0")
         .summary("Tells what the node's memory is used for.")
-        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"]),
+        .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
+        .note("Fields that Quorate does not measure are 0."),
     read(SERVER, "memory|usage", -3, flags!(READONLY), keys::memory_usage)
         .keys(&[range(2, 0, 1, key_flags!(RO))])
         .since("4.0.0")
         .complexity("O(N) in the number of samples")
         .summary("Estimates the bytes that a key and its value take.")
-        .arguments(&[key("key", 0), arg("count", "integer").after("SAMPLES").optional()]),
+        .arguments(&[key("key", 0), arg("count", "integer").after("SAMPLES").optional()])
+        .note("An estimate that depends only on the contents, so it is the same on every node."),
 ];
 
 static OBJECT_SUBCOMMANDS: &[Command] = &[
@@ -333,7 +371,11 @@ static OBJECT_SUBCOMMANDS: &[Command] = &[
         .since("4.0.0")
         .summary("Tells how often a value is used.")
         .tips(&["nondeterministic_output"])
-        .arguments(&[key("key", 0)]),
+        .arguments(&[key("key", 0)])
+        .note(
+            "Tracked by the node that executes the command; needs an LFU policy. Always 5 in transactions \
+             and scripts.",
+        ),
     read(GENERIC, "object|help", 2, flags!(LOADING STALE), keys::object_help)
         .since("6.2.0")
         .summary("Lists the subcommands."),
@@ -342,11 +384,16 @@ static OBJECT_SUBCOMMANDS: &[Command] = &[
         .since("2.2.3")
         .summary("Tells how long a value was not used.")
         .tips(&["nondeterministic_output"])
-        .arguments(&[key("key", 0)]),
+        .arguments(&[key("key", 0)])
+        .note(
+            "Tracked by the node that executes the command: writes count on every node, reads only on the \
+             node that executes them. Always 0 in transactions and scripts.",
+        ),
     read(GENERIC, "object|refcount", 3, flags!(READONLY), keys::object_refcount)
         .keys(&[range(2, 0, 1, key_flags!(RO))])
         .since("2.2.3")
         .summary("Counts the references to a value.")
         .tips(&["nondeterministic_output"])
-        .arguments(&[key("key", 0)]),
+        .arguments(&[key("key", 0)])
+        .note("Returns what Redis would return, although no objects are shared."),
 ];

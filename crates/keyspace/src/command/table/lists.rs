@@ -48,7 +48,10 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary(
             "Takes the first element of the first of several lists that has any; waits for one if none has.",
         )
-        .arguments(&[key("key", 0).multiple(), arg("timeout", "double")]),
+        .arguments(&[key("key", 0).multiple(), arg("timeout", "double")])
+        .note(
+            "Blocked clients are part of the replicated state, so they stay blocked across a leader change.",
+        ),
     write(LIST, "brpop", -3, flags!(WRITE BLOCKING), lists::brpop)
         .keys(&[range(1, -2, 1, key_flags!(RW ACCESS DELETE))])
         .since("2.0.0")

@@ -35,6 +35,19 @@ const fn times_or(other: Argument) -> [Argument; 5] {
 pub(super) const TIME_OR_KEEP: Argument =
     one_of("expiration", &times_or(token("keepttl", "KEEPTTL"))).optional();
 
+/// The compatibility note of a command, with the name of the same command on sets.
+macro_rules! note {
+    (HASH, $of_sets:literal) => {
+        "From Redis 7.4."
+    };
+    (SET, $of_sets:literal) => {
+        "From Redis 8.12."
+    };
+    (SORTEDSET, $of_sets:literal) => {
+        concat!("Quorate extension: like ", $of_sets, ".")
+    };
+}
+
 /// What the TTL commands have in common.
 const fn ttl_command(command: Command) -> Command {
     const READS: &[KeySpec] = &[range(1, 0, 1, key_flags!(RO ACCESS))];
@@ -59,16 +72,19 @@ macro_rules! ttl_commands {
             $(ttl_command(write($type, concat!($letter, $set), -6, flags!(WRITE FAST),
                 |ctx, reply| member_ttl::expire(ctx, reply, &member_ttl::$type, member_ttl::$time)))
                 .summary(concat!("Sets when ", $what, " expire, ", $how, "."))
-                .arguments(&[key("key", 0), $time, CONDITION, $list]),
+                .arguments(&[key("key", 0), $time, CONDITION, $list])
+                .note(note!($type, $like_set)),
             ttl_command(read($type, concat!($letter, $get), -5, flags!(READONLY FAST),
                 |ctx, reply| member_ttl::ttl(ctx, reply, &member_ttl::$type, member_ttl::$time)))
                 .summary(concat!("Tells when ", $what, " expire, ", $how, "."))
                 .tips($tips)
-                .arguments(&[key("key", 0), $list]),)+
+                .arguments(&[key("key", 0), $list])
+                .note(note!($type, $like_get)),)+
             ttl_command(write($type, concat!($letter, "persist"), -5, flags!(WRITE FAST),
                 |ctx, reply| member_ttl::persist(ctx, reply, &member_ttl::$type)))
                 .summary(concat!("Keeps ", $what, " from expiring."))
-                .arguments(&[key("key", 0), $list]),
+                .arguments(&[key("key", 0), $list])
+                .note(note!($type, "SPERSIST")),
         ]
     };
 }
@@ -85,7 +101,8 @@ pub(super) static WITH_VALUES: &[Command] = &[
         .since("8.0.0")
         .complexity("O(log(N)) for each one that is named")
         .summary("Takes fields out of a hash and returns their values.")
-        .arguments(&[key("key", 0), FIELDS]),
+        .arguments(&[key("key", 0), FIELDS])
+        .note("From Redis 8.0."),
     write(HASH, "hgetex", -5, flags!(WRITE FAST), member_ttl::hgetex)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
@@ -96,7 +113,8 @@ pub(super) static WITH_VALUES: &[Command] = &[
             key("key", 0),
             one_of("expiration", &times_or(token("persist", "PERSIST"))).optional(),
             FIELDS,
-        ]),
+        ])
+        .note("From Redis 8.0."),
     write(HASH, "hsetex", -6, flags!(WRITE DENYOOM FAST), member_ttl::hsetex)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
@@ -116,7 +134,8 @@ pub(super) static WITH_VALUES: &[Command] = &[
                 ],
             )
             .after("FIELDS"),
-        ]),
+        ])
+        .note("From Redis 8.0."),
     write(SET, "saddex", -5, flags!(WRITE DENYOOM FAST), member_ttl::saddex)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
@@ -129,5 +148,6 @@ pub(super) static WITH_VALUES: &[Command] = &[
             one_of("condition", &[token("mnx", "MNX"), token("mxx", "MXX")]).optional(),
             TIME_OR_KEEP,
             MEMBERS,
-        ]),
+        ])
+        .note("From Redis 8.12."),
 ];

@@ -38,7 +38,8 @@ pub(super) static COMMANDS: &[Command] = &[
             .optional(),
             token("abort", "ABORT").optional(),
             arg("milliseconds", "integer").after("TIMEOUT").optional(),
-        ]),
+        ])
+        .note("Like QUORATE FAILOVER. Replies when the failover is complete. TIMEOUT and FORCE are ignored."),
     container(SERVER, "latency", flags!(), LATENCY_SUBCOMMANDS)
         .since("2.8.13")
         .complexity("Depends on subcommand.")
@@ -46,20 +47,27 @@ pub(super) static COMMANDS: &[Command] = &[
     session(SERVER, "lolwut", -1, flags!(READONLY FAST))
         .since("5.0.0")
         .summary("Draws a picture and tells the version.")
-        .arguments(&[arg("version", "integer").after("VERSION").optional()]),
+        .arguments(&[arg("version", "integer").after("VERSION").optional()])
+        .note("Shows Quorate's own picture for every version."),
     container(SERVER, "module", flags!(), MODULE_SUBCOMMANDS)
         .since("4.0.0")
         .complexity("Depends on subcommand.")
         .summary("Container for commands about modules, which there are none of."),
     session(SERVER, "monitor", 1, flags!(ADMIN NOSCRIPT LOADING STALE))
-        .summary("Shows all commands that the node is given."),
+        .summary("Shows all commands that the node is given.")
+        .note(
+            "Shows the clients of this node. Arguments larger than 1 MiB are truncated. A connection in \
+             MONITOR mode cannot run data commands.",
+        ),
     session(SERVER, "replicaof", 3, flags!(ADMIN NOSCRIPT STALE NO_ASYNC_LOADING))
         .since("5.0.0")
         .summary("Takes NO ONE: a node follows the log of its cluster.")
-        .arguments(PRIMARY),
+        .arguments(PRIMARY)
+        .note("Accepts only NO ONE. Anything else fails with an error that explains the alternative."),
     session(SERVER, "slaveof", 3, flags!(ADMIN NOSCRIPT STALE NO_ASYNC_LOADING))
         .summary("Takes NO ONE: a node follows the log of its cluster.")
-        .arguments(PRIMARY),
+        .arguments(PRIMARY)
+        .note("Like REPLICAOF."),
     container(SERVER, "slowlog", flags!(), SLOWLOG_SUBCOMMANDS)
         .since("2.2.12")
         .complexity("Depends on subcommand.")
@@ -70,7 +78,8 @@ static LATENCY_SUBCOMMANDS: &[Command] = &[
     session(SERVER, "latency|doctor", 2, flags!(ADMIN NOSCRIPT LOADING STALE))
         .since("2.8.13")
         .summary("Says in words what took long, and what to do about it.")
-        .tips(ALL_NODES),
+        .tips(ALL_NODES)
+        .note("The text differs from Redis's."),
     session(SERVER, "latency|graph", 3, flags!(ADMIN NOSCRIPT LOADING STALE))
         .since("2.8.13")
         .summary("Draws the delays of an event.")
@@ -84,7 +93,11 @@ static LATENCY_SUBCOMMANDS: &[Command] = &[
         .complexity("O(N) in the number of commands")
         .summary("Tells how the times of commands are distributed.")
         .tips(ALL_NODES)
-        .arguments(&[arg("command", "string").optional().multiple()]),
+        .arguments(&[arg("command", "string").optional().multiple()])
+        .note(
+            "Measures the execution of a command on the node that the client is connected to. Replication \
+             and log writes are not included.",
+        ),
     session(SERVER, "latency|history", 3, flags!(ADMIN NOSCRIPT LOADING STALE))
         .since("2.8.13")
         .summary("Lists the delays of an event.")
@@ -93,7 +106,11 @@ static LATENCY_SUBCOMMANDS: &[Command] = &[
     session(SERVER, "latency|latest", 2, flags!(ADMIN NOSCRIPT LOADING STALE))
         .since("2.8.13")
         .summary("Tells the latest delay of each event.")
-        .tips(ALL_NODES),
+        .tips(ALL_NODES)
+        .note(
+            "Events: `command`, `fast-command`, `apply` (one log entry), `expire-cycle` and `fsync` (1 \
+             second or longer). Large expired values are freed incrementally and cause no delay.",
+        ),
     session(SERVER, "latency|reset", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
         .since("2.8.13")
         .summary("Forgets the delays of events.")
@@ -107,7 +124,11 @@ static SLOWLOG_SUBCOMMANDS: &[Command] = &[
         .complexity("O(N) in the number of entries returned")
         .summary("Lists the newest commands that took long.")
         .tips(&["request_policy:all_nodes", "nondeterministic_output"])
-        .arguments(&[arg("count", "integer").optional()]),
+        .arguments(&[arg("count", "integer").optional()])
+        .note(
+            "Shows the commands of this node's clients. As for LATENCY HISTOGRAM, replication and log \
+             writes are not included.",
+        ),
     session(SERVER, "slowlog|help", 2, flags!(LOADING STALE))
         .since("6.2.0")
         .summary("Lists the subcommands."),
@@ -129,7 +150,8 @@ static COMMANDLOG_SUBCOMMANDS: &[Command] = &[
         .complexity("O(N) in the number of entries returned")
         .summary("Returns the newest entries of a log.")
         .tips(&["request_policy:all_nodes", "nondeterministic_output"])
-        .arguments(&[arg("count", "integer"), COMMANDLOG_TYPE]),
+        .arguments(&[arg("count", "integer"), COMMANDLOG_TYPE])
+        .note("Shows the commands of this node's clients. The type `slow` is SLOWLOG."),
     session(SERVER, "commandlog|help", 2, flags!(LOADING STALE))
         .level(7)
         .since("8.1.0")
@@ -155,7 +177,11 @@ static HOTKEYS_SUBCOMMANDS: &[Command] = &[
         .since("8.6.0")
         .complexity("O(N) in the number of tracked keys")
         .summary("Returns the keys with the most execution time and network traffic.")
-        .tips(&["nondeterministic_output", "request_policy:special", "response_policy:special"]),
+        .tips(&["nondeterministic_output", "request_policy:special", "response_policy:special"])
+        .note(
+            "Covers this node's clients. Times exclude replication and log writes. Key names are cut to 1 \
+             KiB. QUORATE HOTKEYS covers all nodes, and needs no START.",
+        ),
     session(SERVER, "hotkeys|help", 2, flags!(LOADING STALE))
         .level(7)
         .since("8.6.1")
@@ -182,7 +208,11 @@ static HOTKEYS_SUBCOMMANDS: &[Command] = &[
             block("slots", &[arg("count", "integer"), arg("slot", "integer").multiple()])
                 .after("SLOTS")
                 .optional(),
-        ]),
+        ])
+        .note(
+            "While it tracks keys, the node executes reads on its main thread only. SLOTS works without \
+             `cluster-enabled`, too.",
+        ),
     session(SERVER, "hotkeys|stop", 2, flags!(ADMIN NOSCRIPT))
         .level(7)
         .since("8.6.0")

@@ -5,6 +5,9 @@ use crate::command::pubsub;
 
 const PUBSUB: Family = Family::new(Group::Pubsub, categories!(PUBSUB));
 
+const ALL_NODES_NOTE: &str =
+    "Covers the subscribers of all nodes. A node learns of subscriptions on other nodes after a short delay.";
+
 pub(super) static COMMANDS: &[Command] = &[
     session(PUBSUB, "psubscribe", -2, flags!(PUBSUB NOSCRIPT LOADING STALE))
         .since("2.0.0")
@@ -16,7 +19,14 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("2.0.0")
         .complexity("O(N + M) in the numbers of subscribers of the channel and of patterns")
         .summary("Sends a message to a channel.")
-        .arguments(&[arg("channel", "string"), arg("message", "string")]),
+        .arguments(&[arg("channel", "string"), arg("message", "string")])
+        .note(
+            "Returns the number of receiving subscribers on all nodes, as far as this node knows: it learns \
+             of subscriptions on other nodes after a short delay. In a transaction or script, each node \
+             delivers the message when it applies the log entry. There, the count covers channels that \
+             appear in the command's arguments, and other channels as long as all clients together subscribe \
+             to at most 64 names.",
+        ),
     container(PUBSUB, "pubsub", flags!(), PUBSUB_SUBCOMMANDS)
         .categories(categories!())
         .since("2.8.0")
@@ -32,13 +42,15 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("7.0.0")
         .complexity("O(N) in the number of subscribers of the channel")
         .summary("Sends a message to a channel of a shard.")
-        .arguments(&[arg("shardchannel", "string"), arg("message", "string")]),
+        .arguments(&[arg("shardchannel", "string"), arg("message", "string")])
+        .note("Like PUBLISH. Every node accepts every channel."),
     session(PUBSUB, "ssubscribe", -2, flags!(PUBSUB NOSCRIPT LOADING STALE))
         .keys(&[range(1, -1, 1, key_flags!(NOT_KEY))])
         .since("7.0.0")
         .complexity("O(N) in the number of channels")
         .summary("Listens to channels of shards.")
-        .arguments(&[arg("shardchannel", "string").multiple()]),
+        .arguments(&[arg("shardchannel", "string").multiple()])
+        .note("Every node accepts every channel."),
     session(PUBSUB, "subscribe", -2, flags!(PUBSUB NOSCRIPT LOADING STALE))
         .since("2.0.0")
         .complexity("O(N) in the number of channels")
@@ -62,27 +74,32 @@ static PUBSUB_SUBCOMMANDS: &[Command] = &[
         .since("2.8.0")
         .complexity("O(N) in the number of channels")
         .summary("Lists channels that this node has subscribers of.")
-        .arguments(&[arg("pattern", "pattern").optional()]),
+        .arguments(&[arg("pattern", "pattern").optional()])
+        .note(ALL_NODES_NOTE),
     session(PUBSUB, "pubsub|help", 2, flags!(LOADING STALE))
         .categories(categories!())
         .since("6.2.0")
         .summary("Lists the subcommands."),
     session(PUBSUB, "pubsub|numpat", 2, flags!(PUBSUB LOADING STALE))
         .since("2.8.0")
-        .summary("Counts the patterns that this node has subscribers of."),
+        .summary("Counts the patterns that this node has subscribers of.")
+        .note(ALL_NODES_NOTE),
     session(PUBSUB, "pubsub|numsub", -2, flags!(PUBSUB LOADING STALE))
         .since("2.8.0")
         .complexity("O(N) in the number of channels asked for")
         .summary("Counts this node's subscribers of channels.")
-        .arguments(&[arg("channel", "string").optional().multiple()]),
+        .arguments(&[arg("channel", "string").optional().multiple()])
+        .note(ALL_NODES_NOTE),
     session(PUBSUB, "pubsub|shardchannels", -2, flags!(PUBSUB LOADING STALE))
         .since("7.0.0")
         .complexity("O(N) in the number of channels")
         .summary("Lists channels of shards that this node has subscribers of.")
-        .arguments(&[arg("pattern", "pattern").optional()]),
+        .arguments(&[arg("pattern", "pattern").optional()])
+        .note(ALL_NODES_NOTE),
     session(PUBSUB, "pubsub|shardnumsub", -2, flags!(PUBSUB LOADING STALE))
         .since("7.0.0")
         .complexity("O(N) in the number of channels asked for")
         .summary("Counts this node's subscribers of channels of shards.")
-        .arguments(&[arg("shardchannel", "string").optional().multiple()]),
+        .arguments(&[arg("shardchannel", "string").optional().multiple()])
+        .note(ALL_NODES_NOTE),
 ];

@@ -32,7 +32,12 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("2.6.0")
         .complexity("That of the script")
         .summary("Runs a script.")
-        .arguments(call_arguments!("script")),
+        .arguments(call_arguments!("script"))
+        .note(
+            "A script fails when it exceeds `script-steps-max` instructions or `script-memory-max` bytes; \
+             the limits are the same on every node. Time is frozen while it runs, random numbers are seeded \
+             from the Raft log, and memory addresses are never visible.",
+        ),
     write(LUA, "evalsha", -3, MAY_WRITE, scripting::evalsha)
         .keys(&[script_keys(key_flags!(RW ACCESS UPDATE))])
         .since("2.6.0")
@@ -87,14 +92,16 @@ static SCRIPT_SUBCOMMANDS: &[Command] = &[
         .complexity("O(N) in the number of scripts")
         .summary("Forgets all scripts.")
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
-        .arguments(&[FLUSH_MODE]),
+        .arguments(&[FLUSH_MODE])
+        .note("ASYNC and SYNC behave the same."),
     connection(LUA, "script|help", 2, flags!(LOADING STALE), scripting::script_help)
         .since("5.0.0")
         .summary("Lists the subcommands."),
     connection(LUA, "script|kill", 2, flags!(NOSCRIPT ALLOW_BUSY), scripting::kill)
         .since("2.6.0")
         .summary("Answers that no script runs: a script ends by itself.")
-        .tips(&["request_policy:all_shards", "response_policy:one_succeeded"]),
+        .tips(&["request_policy:all_shards", "response_policy:one_succeeded"])
+        .note("Always fails with NOTBUSY: a script stops by itself when it reaches its limits."),
     write(LUA, "script|load", 3, flags!(NOSCRIPT STALE), scripting::script_load)
         .since("2.6.0")
         .complexity("O(N) in the length of the script")
@@ -123,14 +130,16 @@ static FUNCTION_SUBCOMMANDS: &[Command] = &[
         .complexity("O(N) in the number of libraries")
         .summary("Removes all libraries.")
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
-        .arguments(&[FLUSH_MODE]),
+        .arguments(&[FLUSH_MODE])
+        .note("ASYNC and SYNC behave the same."),
     connection(LUA, "function|help", 2, flags!(LOADING STALE), functions::function_help)
         .since("7.0.0")
         .summary("Lists the subcommands."),
     connection(LUA, "function|kill", 2, flags!(NOSCRIPT ALLOW_BUSY), scripting::kill)
         .since("7.0.0")
         .summary("Answers that no function runs: a function ends by itself.")
-        .tips(&["request_policy:all_shards", "response_policy:one_succeeded"]),
+        .tips(&["request_policy:all_shards", "response_policy:one_succeeded"])
+        .note("Always fails with NOTBUSY: a function stops by itself when it reaches its limits."),
     read(LUA, "function|list", -2, flags!(NOSCRIPT), functions::list)
         .since("7.0.0")
         .complexity("O(N) in the number of functions")
@@ -139,7 +148,8 @@ static FUNCTION_SUBCOMMANDS: &[Command] = &[
         .arguments(&[
             arg("library-name-pattern", "string").after("LIBRARYNAME").optional(),
             token("withcode", "WITHCODE").optional(),
-        ]),
+        ])
+        .note("Libraries are sorted by name."),
     write(LUA, "function|load", -3, flags!(WRITE DENYOOM NOSCRIPT), functions::load)
         .since("7.0.0")
         .summary("Keeps a library of functions.")

@@ -11,4 +11,9 @@ pub(super) static COMMANDS: &[Command] = &[session(SENTINEL, "sentinel", -2, fla
     .since("2.8.4")
     .complexity("O(N) in the number of nodes")
     .summary("Tells clients of Redis Sentinel where the leader is.")
-    .arguments(&[arg("subcommand", "string"), arg("argument", "string").optional().multiple()])];
+    .arguments(&[arg("subcommand", "string"), arg("argument", "string").optional().multiple()])
+    .partial(
+        "Every node acts as a Sentinel that monitors one master, this cluster. Supports CKQUORUM, \
+             FAILOVER, GET-MASTER-ADDR-BY-NAME, IS-MASTER-DOWN-BY-ADDR, MASTER, MASTERS, MYID, REPLICAS, \
+             SENTINELS and SLAVES. Scripts cannot call it.",
+    )];

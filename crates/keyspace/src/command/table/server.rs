@@ -6,6 +6,9 @@ use crate::command::{connection, databases, introspect};
 const SERVER: Family = Family::new(Group::Server, categories!());
 const COMMAND: Family = Family::new(Group::Server, categories!(CONNECTION));
 const QUORATE: Family = Family::new(Group::Cluster, categories!());
+
+const FLUSH: &str = "ASYNC and SYNC behave the same: memory is freed incrementally. \
+     [SLOTS](quorate-commands.md#flushall-flushdb) limits it to some slots.";
 const BEFORE_AUTH: Flags = flags!(NOSCRIPT LOADING STALE NO_AUTH NO_MULTI SKIP_MONITOR);
 
 const FLUSH_OPTIONS: &[Argument] = &[
@@ -18,10 +21,15 @@ const FLUSH_OPTIONS: &[Argument] = &[
 
 pub(super) static COMMANDS: &[Command] = &[
     session(SERVER, "bgrewriteaof", 1, flags!(ADMIN NOSCRIPT NO_ASYNC_LOADING))
-        .summary("Has the node write a snapshot, which replaces the beginning of its log."),
+        .summary("Has the node write a snapshot, which replaces the beginning of its log.")
+        .note("Like BGSAVE: takes a snapshot and compacts the Raft log."),
     session(SERVER, "bgsave", -1, flags!(ADMIN NOSCRIPT NO_ASYNC_LOADING))
         .summary("Has the node write a snapshot.")
-        .arguments(&[token("schedule", "SCHEDULE").optional()]),
+        .arguments(&[token("schedule", "SCHEDULE").optional()])
+        .note(
+            "Takes a snapshot on this node, like those that it takes automatically. `LASTSAVE` shows when \
+             it is done.",
+        ),
     connection(COMMAND, "command", -1, flags!(LOADING STALE), introspect::command)
         .subcommands(COMMAND_SUBCOMMANDS)
         .since("2.8.13")
@@ -34,36 +42,47 @@ pub(super) static COMMANDS: &[Command] = &[
     read(SERVER, "dbsize", 1, flags!(READONLY FAST), databases::dbsize)
         .categories(categories!(KEYSPACE))
         .summary("Counts the keys of the database.")
-        .tips(&["request_policy:all_shards", "response_policy:agg_sum"]),
+        .tips(&["request_policy:all_shards", "response_policy:agg_sum"])
+        .note("Expired keys are not counted."),
     write(SERVER, "flushall", -1, flags!(WRITE), databases::flushall)
         .categories(categories!(KEYSPACE DANGEROUS))
         .summary("Removes all keys of all databases.")
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
-        .arguments(FLUSH_OPTIONS),
+        .arguments(FLUSH_OPTIONS)
+        .note(FLUSH),
     write(SERVER, "flushdb", -1, flags!(WRITE), databases::flushdb)
         .categories(categories!(KEYSPACE DANGEROUS))
         .summary("Removes all keys of the database.")
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
-        .arguments(FLUSH_OPTIONS),
+        .arguments(FLUSH_OPTIONS)
+        .note(FLUSH),
     session(SERVER, "info", -1, flags!(LOADING STALE))
         .categories(categories!(DANGEROUS))
         .summary("Tells how the server fares.")
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
-        .arguments(&[arg("section", "string").optional().multiple()]),
+        .arguments(&[arg("section", "string").optional().multiple()])
+        .note(
+            "Has the sections and fields of Redis 7.2; fields that do not apply are 0. Quorate's own fields \
+             start with `quorate_`. `used_memory` includes the in-memory part of the Raft log (most of \
+             `mem_not_counted_for_evict`). `rdb_changes_since_last_save` counts commands.",
+        ),
     session(SERVER, "lastsave", 1, flags!(LOADING STALE FAST))
         .categories(categories!(ADMIN DANGEROUS))
         .summary("Tells when the node has last finished a snapshot.")
-        .tips(&["nondeterministic_output"]),
+        .tips(&["nondeterministic_output"])
+        .note("The time of this node's last snapshot, or of its start."),
     container(SERVER, "quorate", flags!(), QUORATE_SUBCOMMANDS)
         .since("7.2.0")
         .summary("Container for what Redis does not have."),
     session(SERVER, "role", 1, flags!(NOSCRIPT LOADING STALE FAST))
         .categories(categories!(DANGEROUS ADMIN))
         .since("2.8.12")
-        .summary("Tells the part this node plays in replication."),
+        .summary("Tells the part this node plays in replication.")
+        .note("The leader reports `master`, other nodes report `slave`. Offsets are Raft log indexes."),
     session(SERVER, "save", 1, flags!(ADMIN NOSCRIPT NO_ASYNC_LOADING NO_MULTI))
         .complexity("O(N) in the size of the state")
-        .summary("Has the node write a snapshot, and waits for it."),
+        .summary("Has the node write a snapshot, and waits for it.")
+        .note("Like BGSAVE, but waits until the snapshot is complete."),
     session(SERVER, "shutdown", -1, flags!(ADMIN NOSCRIPT LOADING STALE NO_MULTI ALLOW_BUSY))
         .summary("Stops the node after handing over its leadership.")
         .arguments(&[
@@ -71,7 +90,11 @@ pub(super) static COMMANDS: &[Command] = &[
             token("now", "NOW").optional(),
             token("force", "FORCE").optional(),
             token("abort", "ABORT").optional(),
-        ]),
+        ])
+        .note(
+            "Transfers leadership first. SAVE, NOSAVE, NOW and FORCE are ignored, and there is never a \
+             shutdown to ABORT. Not allowed in MULTI.",
+        ),
     write(SERVER, "swapdb", 3, flags!(WRITE FAST), databases::swapdb)
         .categories(categories!(KEYSPACE DANGEROUS))
         .since("4.0.0")
@@ -80,7 +103,10 @@ pub(super) static COMMANDS: &[Command] = &[
     connection(SERVER, "time", 1, flags!(LOADING STALE FAST), connection::time)
         .since("2.6.0")
         .summary("Tells the server's time.")
-        .tips(&["nondeterministic_output"]),
+        .tips(&["nondeterministic_output"])
+        .note(
+            "Returns the node's clock. In a transaction or script, returns the time of the Raft log entry.",
+        ),
 ];
 
 static COMMAND_SUBCOMMANDS: &[Command] = &[
@@ -138,14 +164,22 @@ static CONFIG_SUBCOMMANDS: &[Command] = &[
         .since("2.0.0")
         .complexity("O(N) in the number of parameters named")
         .summary("Returns parameters.")
-        .arguments(&[block("parameter", &[arg("parameter", "string")]).multiple()]),
+        .arguments(&[block("parameter", &[arg("parameter", "string")]).multiple()])
+        .note(
+            "Every Redis 7.2 parameter exists. Those that do not apply to Quorate have no effect or are \
+             fixed: see [Parameters](parameters.md).",
+        ),
     session(SERVER, "config|help", 2, flags!(LOADING STALE)).since("5.0.0").summary("Lists the subcommands."),
     session(SERVER, "config|resetstat", 2, flags!(ADMIN NOSCRIPT LOADING STALE))
         .since("2.0.0")
         .summary("Sets the statistics back to zero."),
     session(SERVER, "config|rewrite", 2, flags!(ADMIN NOSCRIPT LOADING STALE))
         .since("2.8.0")
-        .summary("Writes the parameters into the configuration file."),
+        .summary("Writes the parameters into the configuration file.")
+        .note(
+            "Also writes users to the file, as `user` lines, which are used when a cluster is bootstrapped. \
+             Fails without a configuration file, as in Redis.",
+        ),
     session(SERVER, "config|set", -4, flags!(ADMIN NOSCRIPT LOADING STALE))
         .since("2.0.0")
         .complexity("O(N) in the number of parameters")
@@ -153,7 +187,11 @@ static CONFIG_SUBCOMMANDS: &[Command] = &[
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
         .arguments(&[
             block("parameter_value", &[arg("parameter", "string"), arg("value", "string")]).multiple()
-        ]),
+        ])
+        .note(
+            "Cluster parameters are changed on all nodes through the Raft log. Setting a fixed parameter \
+             fails with an error that gives the reason.",
+        ),
 ];
 
 static QUORATE_SUBCOMMANDS: &[Command] = &[

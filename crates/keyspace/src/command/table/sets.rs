@@ -60,7 +60,8 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(N) in the number of members")
         .summary("Returns all members of a set.")
         .tips(&["nondeterministic_output_order"])
-        .arguments(&[key("key", 0)]),
+        .arguments(&[key("key", 0)])
+        .note("The order of a large set depends only on its contents, and is the same on every node."),
     read(SET, "smismember", -3, flags!(READONLY FAST), sets::smismember)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("6.2.0")
@@ -76,13 +77,15 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(N) in the number of members returned")
         .summary("Takes random members out of a set.")
         .tips(&["nondeterministic_output"])
-        .arguments(&[key("key", 0), arg("count", "integer").optional()]),
+        .arguments(&[key("key", 0), arg("count", "integer").optional()])
+        .note("A large set loses random members, the same ones on every node."),
     read(SET, "srandmember", -2, flags!(READONLY), sets::srandmember)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .complexity("O(N) in the number of members returned")
         .summary("Returns random members of a set.")
         .tips(&["nondeterministic_output"])
-        .arguments(&[key("key", 0), arg("count", "integer").optional()]),
+        .arguments(&[key("key", 0), arg("count", "integer").optional()])
+        .note("A negative count may ask for up to 2^24 members."),
     write(SET, "srem", -3, flags!(WRITE FAST), sets::srem)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .complexity("O(N) in the number of members named")
@@ -99,7 +102,11 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("cursor", "integer"),
             arg("pattern", "pattern").after("MATCH").optional(),
             arg("count", "integer").after("COUNT").optional(),
-        ]),
+        ])
+        .note(
+            "A large set is scanned in the order of a keyed hash, which is the same on every node. A cursor \
+             remains valid on another node and after a failover.",
+        ),
     read(SET, "sunion", -2, flags!(READONLY), sets::sunion)
         .keys(&[range(1, -1, 1, key_flags!(RO ACCESS))])
         .complexity("O(N) in the number of members of all sets")

@@ -41,11 +41,16 @@ pub(super) static COMMANDS: &[Command] = &[
             ORDER,
             ALPHA,
             key("destination", 2).after("STORE").optional(),
-        ]),
+        ])
+        .note(
+            "The order of elements with equal weights, and of unsorted results, may differ from Redis, \
+             which guarantees none.",
+        ),
     read(GENERIC, "sort_ro", -2, flags!(READONLY MOVABLEKEYS), sort::sort_ro)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS)), PATTERNS])
         .since("7.0.0")
         .complexity("O(N*log(N)) for N elements, O(N) if they stay in their order")
         .summary("Returns the elements of a list, a set or a sorted set in another order.")
-        .arguments(&[key("key", 0), BY, LIMIT, GET, ORDER, ALPHA]),
+        .arguments(&[key("key", 0), BY, LIMIT, GET, ORDER, ALPHA])
+        .note("Like SORT."),
 ];

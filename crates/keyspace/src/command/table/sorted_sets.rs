@@ -42,7 +42,8 @@ pub(super) static COMMANDS: &[Command] = &[
             one_of("where", &[token("min", "MIN"), token("max", "MAX")]),
             arg("timeout", "double"),
             arg("count", "integer").after("COUNT").optional(),
-        ]),
+        ])
+        .note("From Redis 8.12."),
     write(ZSET, "bzmpop", -5, flags!(WRITE BLOCKING MOVABLEKEYS), blocking::sorted_sets::bzmpop)
         .keys(&[numkeys(2, key_flags!(RW ACCESS DELETE))])
         .since("7.0.0")
@@ -170,14 +171,16 @@ pub(super) static COMMANDS: &[Command] = &[
                 ],
             ),
             arg("count", "integer").after("COUNT").optional(),
-        ]),
+        ])
+        .note("From Redis 8.12."),
     write(ZSET, "zmovemember", -6, flags!(WRITE DENYOOM), sorted_sets::zmovemember)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW UPDATE))])
         .since("8.12.0")
         .complexity("O(log(N)) for each member that moves")
         .summary("Takes members by name from a sorted set into another.")
-        .arguments(&[key("source", 0), key("destination", 1), EXISTENCE, MEMBERS]),
+        .arguments(&[key("source", 0), key("destination", 1), EXISTENCE, MEMBERS])
+        .note("From Redis 8.12."),
     write(ZSET, "zmpop", -4, flags!(WRITE MOVABLEKEYS), sorted_sets::zmpop)
         .keys(&[numkeys(1, key_flags!(RW ACCESS DELETE))])
         .since("7.0.0")
@@ -217,7 +220,8 @@ pub(super) static COMMANDS: &[Command] = &[
             key("key", 0),
             block("options", &[arg("count", "integer"), token("withscores", "WITHSCORES").optional()])
                 .optional(),
-        ]),
+        ])
+        .note("A negative count may ask for up to 2^24 members."),
     read(ZSET, "zrange", -4, flags!(READONLY), sorted_sets::zrange)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("1.2.0")
@@ -237,7 +241,11 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("2.8.9")
         .complexity("O(log(N)+M) for M members returned out of N")
         .summary("Returns the members in a lexicographic range.")
-        .arguments(&[key("key", 0), arg("min", "string"), arg("max", "string"), LIMIT]),
+        .arguments(&[key("key", 0), arg("min", "string"), arg("max", "string"), LIMIT])
+        .note(
+            "If scores differ, the result is unspecified in Redis. In Quorate, a large set returns the same \
+             result as a small one.",
+        ),
     read(ZSET, "zrangebyscore", -4, flags!(READONLY), sorted_sets::zrangebyscore)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("1.0.5")
@@ -324,7 +332,11 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("pattern", "pattern").after("MATCH").optional(),
             arg("count", "integer").after("COUNT").optional(),
             token("noscores", "NOSCORES").optional(),
-        ]),
+        ])
+        .note(
+            "A large sorted set is scanned in the order of a keyed hash, which is the same on every node. A \
+             cursor remains valid on another node and after a failover.",
+        ),
     read(ZSET, "zscore", 3, flags!(READONLY FAST), sorted_sets::zscore)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("1.2.0")

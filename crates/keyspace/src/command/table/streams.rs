@@ -6,6 +6,9 @@ use crate::command::streams::{self, claim, config, delete, groups, info, read, s
 
 const STREAM: Family = Family::new(Group::Stream, categories!(STREAM));
 
+const OWN_SUBSCRIBERS: &str =
+    "Quorate extension: see [durable subscribers](../guides/durable-subscriptions.md).";
+
 /// The keys after `STREAMS`. Clients search for that keyword from index `from` on.
 const fn read_keys(from: i64) -> KeySpec {
     let begin = BeginSearch::CustomKeyword("STREAMS", from, read::streams_position);
@@ -50,7 +53,8 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("group", "string"),
             REFERENCES,
             block("ids", &[arg("numids", "integer").after("IDS"), arg("id", "string").multiple()]),
-        ]),
+        ])
+        .note("From Redis 8.2."),
     write(STREAM, "xadd", -5, flags!(WRITE DENYOOM FAST), streams::xadd)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("5.0.0")
@@ -106,7 +110,11 @@ pub(super) static COMMANDS: &[Command] = &[
                 &[arg("pattern", "pattern").after("CAPTURE"), token("values", "VALUES").optional()],
             )
             .optional(),
-        ]),
+        ])
+        .note(
+            "From Redis 8.6. MAXLEN, MAXAGE and CAPTURE are Quorate extensions: see [change data \
+             capture](../guides/change-data-capture.md).",
+        ),
     write(STREAM, "xclaim", -6, flags!(WRITE FAST), claim::xclaim)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("5.0.0")
@@ -144,7 +152,8 @@ pub(super) static COMMANDS: &[Command] = &[
             key("key", 0),
             REFERENCES,
             block("ids", &[arg("numids", "integer").after("IDS"), arg("id", "string").multiple()]),
-        ]),
+        ])
+        .note("From Redis 8.2."),
     container(STREAM, "xgroup", flags!(), XGROUP_SUBCOMMANDS)
         .categories(categories!())
         .since("5.0.0")
@@ -173,7 +182,8 @@ pub(super) static COMMANDS: &[Command] = &[
             block("ids", &[arg("numids", "integer").after("IDS"), arg("id", "string").multiple()]),
             arg("count", "integer").after("RETRYCOUNT").optional(),
             token("force", "FORCE").optional(),
-        ]),
+        ])
+        .note("From Redis 8.8."),
     read(STREAM, "xpending", -3, flags!(READONLY), groups::xpending)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("5.0.0")
@@ -276,7 +286,8 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("maxcount", "integer").after("MAXCOUNT").optional(),
             arg("maxsize", "integer").after("MAXSIZE").optional(),
             block("filter", &[arg("field", "string"), arg("pattern", "pattern")]).after("MATCH").optional(),
-        ]),
+        ])
+        .note(OWN_SUBSCRIBERS),
     write(STREAM, "xtrim", -4, flags!(WRITE), streams::xtrim)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .since("5.0.0")
@@ -292,7 +303,8 @@ static XGROUP_SUBCOMMANDS: &[Command] = &[
         .keys(&[range(2, 0, 1, key_flags!(RW UPDATE))])
         .since("9.0.0")
         .summary("Notes how far a subscriber is, if it is still where it has read from.")
-        .arguments(&[key("key", 0), arg("group", "string"), arg("from", "string"), arg("to", "string")]),
+        .arguments(&[key("key", 0), arg("group", "string"), arg("from", "string"), arg("to", "string")])
+        .note(OWN_SUBSCRIBERS),
     write(STREAM, "xgroup|create", -5, flags!(WRITE DENYOOM), groups::create)
         .keys(&[range(2, 0, 1, key_flags!(RW INSERT))])
         .since("5.0.0")
@@ -347,7 +359,11 @@ static XINFO_SUBCOMMANDS: &[Command] = &[
         .keys(&[range(2, 0, 1, key_flags!(RO ACCESS))])
         .since("5.0.0")
         .summary("Tells about the groups of a stream.")
-        .arguments(&[key("key", 0)]),
+        .arguments(&[key("key", 0)])
+        .note(
+            "The lag of a group is always exact. Redis estimates it, and cannot determine it after entries \
+             were deleted.",
+        ),
     read(STREAM, "xinfo|help", 2, flags!(LOADING STALE), info::help)
         .since("5.0.0")
         .summary("Lists the subcommands."),
@@ -359,5 +375,9 @@ static XINFO_SUBCOMMANDS: &[Command] = &[
             key("key", 0),
             block("full-block", &[token("full", "FULL"), arg("count", "integer").after("COUNT").optional()])
                 .optional(),
-        ]),
+        ])
+        .note(
+            "The lag of a group is always exact. Redis estimates it, and cannot determine it after entries \
+             were deleted.",
+        ),
 ];

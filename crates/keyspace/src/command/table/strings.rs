@@ -24,7 +24,11 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("count", "integer"),
             arg("period", "integer"),
             arg("quantity", "integer").optional(),
-        ]),
+        ])
+        .note(
+            "From redis-cell: rate limiting with the generic cell rate algorithm (GCRA), with the same \
+             five-number reply.",
+        ),
     write(STRING, "decr", 2, flags!(WRITE DENYOOM FAST), strings::decr)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .summary("Subtracts one from the integer a key holds.")
@@ -51,20 +55,23 @@ pub(super) static COMMANDS: &[Command] = &[
                 ],
             )
             .optional(),
-        ]),
+        ])
+        .note("From Redis 8.4."),
     write(STRING, "delifeq", 3, flags!(WRITE FAST), strings::delifeq)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RM ACCESS DELETE))])
         .since("9.0.0")
         .summary("Removes a key if the string it holds is the one given.")
-        .arguments(&[key("key", 0), arg("value", "string")]),
+        .arguments(&[key("key", 0), arg("value", "string")])
+        .note("From Valkey 9. Atomically releases a lock that was taken with SET … NX."),
     read(STRING, "digest", 2, flags!(READONLY FAST), strings::digest)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("8.4.0")
         .complexity("O(N) in the length of the string")
         .summary("Returns the XXH3 hash of the string a key holds, for conditions on it.")
-        .arguments(&[key("key", 0)]),
+        .arguments(&[key("key", 0)])
+        .note("From Redis 8.4."),
     read(STRING, "get", 2, flags!(READONLY FAST), strings::get)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .summary("Returns the string a key holds.")
@@ -104,7 +111,8 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("milliseconds", "integer"),
             arg("stale", "integer").after("STALE").optional(),
             arg("patience", "integer").after("BLOCK").optional(),
-        ]),
+        ])
+        .note("Quorate extension: see [caching](../guides/caching.md)."),
     read(STRING, "getrange", 4, flags!(READONLY), strings::getrange)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("2.4.0")
@@ -155,7 +163,8 @@ pub(super) static COMMANDS: &[Command] = &[
             )
             .optional(),
             token("enx", "ENX").optional(),
-        ]),
+        ])
+        .note("From Redis 8.8."),
     read(STRING, "lcs", -3, flags!(READONLY), strings::lcs)
         .keys(&[range(1, 1, 1, key_flags!(RO ACCESS))])
         .since("7.0.0")
@@ -198,7 +207,8 @@ pub(super) static COMMANDS: &[Command] = &[
             block("data", &[key("key", 0), arg("value", "string")]).multiple(),
             EXISTENCE,
             TIME_OR_KEEP,
-        ]),
+        ])
+        .note("From Redis 8.4."),
     write(STRING, "msetnx", -3, flags!(WRITE DENYOOM), strings::msetnx)
         .keys(&[range(1, -1, 2, key_flags!(OW INSERT))])
         .since("1.0.1")
@@ -230,7 +240,11 @@ pub(super) static COMMANDS: &[Command] = &[
                 ],
             )
             .optional(),
-        ]),
+        ])
+        .note(
+            "IFEQ, IFNE, IFDEQ and IFDNE are from Redis 8.4. IFTOKEN and JITTER are Quorate extensions for \
+             [caching](../guides/caching.md).",
+        ),
     write(STRING, "setex", 4, flags!(WRITE DENYOOM), strings::setex)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])
         .since("2.0.0")

@@ -21,7 +21,8 @@ pub(super) static COMMANDS: &[Command] = &[
                 arg("arg", "string").optional().multiple(),
             ],
         )
-        .optional()]),
+        .optional()])
+        .note("Quorate extension: see [idempotent retries](../guides/idempotent-retries.md)."),
     write(TRANSACTIONS, "oncerestore", 5, flags!(WRITE DENYOOM), idempotent_retries::restore_request)
         .level(8)
         .categories(categories!(TRANSACTION DANGEROUS))
@@ -32,7 +33,8 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("number", "integer"),
             arg("user", "string"),
             arg("hash", "string"),
-        ]),
+        ])
+        .note("Quorate extension: see [lost writes](../operations/lost-writes.md)."),
     session(TRANSACTIONS, "discard", 1, flags!(NOSCRIPT LOADING STALE FAST ALLOW_BUSY))
         .since("2.0.0")
         .complexity("O(N) in the number of commands queued")
@@ -40,7 +42,10 @@ pub(super) static COMMANDS: &[Command] = &[
     session(TRANSACTIONS, "exec", 1, flags!(NOSCRIPT LOADING STALE SKIP_SLOWLOG))
         .since("1.2.0")
         .complexity("That of the commands queued")
-        .summary("Carries out the transaction."),
+        .summary("Carries out the transaction.")
+        .note(
+            "The transaction takes effect atomically. An UNKNOWN error means that its outcome is not known.",
+        ),
     session(TRANSACTIONS, "multi", 1, flags!(NOSCRIPT LOADING STALE FAST ALLOW_BUSY))
         .since("1.2.0")
         .summary("Begins a transaction."),
@@ -52,5 +57,9 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("2.2.0")
         .complexity("O(1) for each key")
         .summary("Makes the next transaction depend on keys staying as they are.")
-        .arguments(&[key("key", 0).multiple()]),
+        .arguments(&[key("key", 0).multiple()])
+        .note(
+            "Remains valid across failovers and restarts. In rare cases (two keys share a deletion marker) \
+             a transaction is aborted unnecessarily.",
+        ),
 ];
