@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::command::{Props, has_props};
 use quorate_keyspace::{
     AllKeys, BlockedCommand, Element, RunResult, ShardSet, UnblockReason, WRITES_TOO_LARGE,
 };
@@ -129,7 +130,7 @@ fn changes_shared_state(request: &Request) -> bool {
     let (Some(element), None) = (elements.next(), elements.next()) else { return false };
     element.keys().next().is_none()
         && element.shard_set(&request.node.shards.slot_map()) == ShardSet::Several
-        && !element.lines().any(|args| args[0].eq_ignore_ascii_case(b"script"))
+        && !element.lines().any(|args| has_props(args[0], Props::SCRIPT_CACHE))
 }
 
 /// The locks that a transaction is known to need. The next attempt requests all of them at once.

@@ -6,7 +6,7 @@ use super::Command;
 use super::permissions::{RuleError, categories, category_of, check_level};
 use crate::command::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
-use crate::command::{Categories, lookup, lookup_session_only, resolve};
+use crate::command::{Categories, Props, lookup, lookup_session_only, resolve};
 use crate::state::users::DEFAULT_NAME;
 
 type Outcome = Result<(), CommandError>;
@@ -160,8 +160,8 @@ pub(super) fn dryrun(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 
 fn resolve_dryrun(line: &[&[u8]]) -> Result<&'static Command, CommandError> {
     // Redis treats the subcommands of DEBUG as plain arguments, so any word is accepted.
-    let debug = lookup(b"debug")
-        .filter(|debug| line[0].eq_ignore_ascii_case(b"debug") && debug.accepts_arg_count(line.len()));
+    let debug =
+        lookup(line[0]).filter(|debug| debug.has(Props::DEBUG) && debug.accepts_arg_count(line.len()));
     debug.map_or_else(|| resolve(line), Ok).map_err(|error| {
         match error.text().starts_with("ERR wrong number of arguments") {
             true => error,

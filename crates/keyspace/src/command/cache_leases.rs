@@ -8,7 +8,7 @@ use super::blocking::parse_timeout_ms;
 use super::context::WriteCtx;
 use super::locks::parse_duration;
 use super::reply::Reply;
-use super::{Command, Flags, KeyFlags};
+use super::{Command, Flags, KeyFlags, Props};
 use crate::state::blocked_clients::{BlockRequest, BlockedOn};
 use crate::state::cache_leases::CacheLease;
 use crate::state::keyspace::Keyspace;
@@ -117,8 +117,7 @@ fn token_of_set<'a>(args: &[&'a [u8]]) -> Option<&'a [u8]> {
 
 /// Whether a command takes, extends, releases or uses a cache lease. Such a command writes nothing that the cache's source lacks.
 pub(crate) fn is_lease_command(command: &Command, args: &[&[u8]]) -> bool {
-    ["getlease", "extend", "release"].contains(&command.name)
-        || command.name == "set" && token_of_set(args).is_some()
+    command.has(Props::LEASE) || command.has(Props::FILLS_LEASE) && token_of_set(args).is_some()
 }
 
 impl Keyspace {

@@ -6,8 +6,9 @@ use quorate_data::{error::CommandError, glob::Glob, number::parse_i64, random::R
 use quorate_inject::{Bug, is_injected};
 
 use super::{
+    Command, KeyScan,
     connection::parse_db,
-    flush_slots,
+    flush_slots, lookup,
     scan::{Cursor, ScanOptions},
     scripting::is_flush_mode,
 };
@@ -126,7 +127,7 @@ fn reply_scan<'a, I: Iterator<Item = (u64, Option<&'a Record>)>>(
 ) -> Result<(), CommandError> {
     const INVALID_CURSOR: CommandError = CommandError::fixed("ERR Invalid cursor");
     const SLOT_TWICE: CommandError = CommandError::fixed("ERR SLOT option can only be specified once");
-    let is_clusterscan = args[0].eq_ignore_ascii_case(b"clusterscan");
+    let is_clusterscan = lookup(args[0]).is_some_and(|command| command.scans == Some(KeyScan::ClusterPage));
     let cursor =
         Cursor::parse(args[1]).map_err(|error| if is_clusterscan { INVALID_CURSOR } else { error })?;
     let (mut type_name, mut slots): (Option<&[u8]>, Vec<&[u8]>) = (None, Vec::new());
@@ -158,19 +159,19 @@ fn reply_scan<'a, I: Iterator<Item = (u64, Option<&'a Record>)>>(
 type ViewHandler = fn(&[ViewDatabase<'_>], &[&[u8]], u64, &mut Reply<'_>) -> Result<(), CommandError>;
 
 /// The handler of KEYS, SCAN, DBSIZE or RANDOMKEY in a read view.
-pub(crate) fn view_handler(name: &str) -> Option<ViewHandler> {
-    Some(match name {
-        "keys" => |logs, args, _, reply| {
+pub(crate) fn view_handler(command: &Command) -> Option<ViewHandler> {
+    Some(match command.scans? {
+        KeyScan::All => |logs, args, _, reply| {
             reply_keys(args[1], iter_logs_from(logs, 0).filter_map(|(_, record)| record), reply)
         },
-        "scan" | "clusterscan" => {
+        KeyScan::Page | KeyScan::ClusterPage => {
             |logs, args, _, reply| reply_scan(args, || (), |hash| iter_logs_from(logs, hash), reply)
         }
-        "dbsize" => |logs, _, _, reply| {
+        KeyScan::Count => |logs, _, _, reply| {
             reply.count(logs.iter().map(|log| log.count_keys(usize::MAX)).sum::<usize>());
             Ok(())
         },
-        "randomkey" => |logs, _, seed, reply| {
+        KeyScan::Random => |logs, _, seed, reply| {
             let start = Random::new(seed).next_u64();
             match iter_logs_from(logs, start).chain(iter_logs_from(logs, 0)).find_map(|(_, record)| record) {
                 Some(record) => reply.bulk(record.key.as_bytes()),
@@ -178,7 +179,6 @@ pub(crate) fn view_handler(name: &str) -> Option<ViewHandler> {
             }
             Ok(())
         },
-        _ => return None,
     })
 }
 

@@ -1,14 +1,12 @@
 //! `COMMAND` and its subcommands. All replies are derived from the command table.
 
-mod key_flags;
-
 use quorate_data::{
     error::CommandError,
     glob::Glob,
     level::{Behaviour, NEWEST, behaviour},
 };
 
-pub(crate) use self::key_flags::{declared_flags, flags_by_arguments};
+use super::spec::variable_flags::{declared_flags, flags_by_arguments};
 use super::{
     Argument, ArgumentFlags, BeginSearch, Command, FindKeys, Flags, KeyFlags, KeyPositions, KeySpec,
     lookup::{lookup, lookup_session_only, subcommand},

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use quorate_data::{error::CommandError, level::Behaviour};
 
-use super::{Command, compatibility::not_implemented, debug, table};
+use super::{Command, Props, compatibility::not_implemented, debug, table};
 
 /// The size of the index. At most half of the buckets are used.
 const BUCKETS: usize = 1024;
@@ -49,6 +49,12 @@ pub fn lookup(name: &[u8]) -> Option<&'static Command> {
         i += 1;
     }
     None
+}
+
+/// Whether the client command of this name has any of these properties. Its subcommands do not count.
+#[must_use]
+pub fn has_props(name: &[u8], props: Props) -> bool {
+    lookup(name).is_some_and(|command| command.has(props))
 }
 
 /// A command that only Quorate itself writes to the log. [`lookup`] and [`resolve`], which handle client input, cannot return one.
@@ -135,7 +141,7 @@ pub fn named(args: &[&[u8]]) -> Option<&'static Command> {
 }
 
 fn check(mut command: &'static Command, args: &[&[u8]]) -> Result<&'static Command, CommandError> {
-    if let ("debug", Some(word)) = (command.name, args.get(1)) {
+    if let (true, Some(word)) = (command.has(Props::DEBUG), args.get(1)) {
         let found = subcommand(command, word).filter(|command| command.accepts_arg_count(args.len()));
         return found.ok_or_else(|| debug::bad_subcommand(word));
     }

@@ -78,12 +78,12 @@ mod strings;
 pub(crate) mod two_phase_commit;
 pub(crate) mod view_keys;
 
-pub(crate) use self::introspect::flags_by_arguments;
 pub use self::lookup::{
-    Internal, lookup, lookup_internal, lookup_session_only, named, resolve, unknown_command,
+    Internal, has_props, lookup, lookup_internal, lookup_session_only, named, resolve, unknown_command,
     unknown_subcommand,
 };
 pub(crate) use self::lookup::{resolve_at, resolve_logged, resolve_read, subcommand};
+pub(crate) use self::spec::variable_flags::{declared_flags, flags_by_arguments};
 pub use self::spec::*;
 pub(crate) use blocking::streams::{claim_of, group_of};
 pub(crate) use cache_leases::is_lease_command;

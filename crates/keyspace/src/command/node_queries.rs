@@ -5,59 +5,54 @@ use std::fmt::Write as _;
 
 use quorate_data::error::CommandError;
 
-use super::Command;
 use super::context::ReadCtx;
 use super::reply::Reply;
 use crate::state::access_set::AllKeys;
 
-/// Whether scripts may call this node-local command.
-pub(crate) fn is_supported(command: &Command) -> bool {
-    matches!(
-        command.name,
-        "info"
-            | "lastsave"
-            | "memory|stats"
-            | "slowlog|get"
-            | "slowlog|len"
-            | "pubsub|channels"
-            | "pubsub|numpat"
-            | "pubsub|numsub"
-            | "pubsub|shardchannels"
-            | "pubsub|shardnumsub"
-    )
+pub(super) fn info(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    reply.verbatim(*b"txt", info_text(ctx).as_bytes());
+    Ok(())
 }
 
-/// Replies to such a command.
-pub(super) fn execute(
-    command: &Command,
-    ctx: &ReadCtx<'_>,
-    reply: &mut Reply<'_>,
-) -> Result<(), CommandError> {
-    match command.name {
-        "info" => reply.verbatim(*b"txt", info(ctx).as_bytes()),
-        // Every acknowledged write is durable, so the last save is now.
-        "lastsave" => reply.int((ctx.keyspace.time_ms() / 1000).cast_signed()),
-        "memory|stats" => {
-            ctx.keyspace.needs_all(AllKeys::Loaded);
-            reply.map(1);
-            reply.bulk(b"keys.count");
-            reply.count((0..ctx.keyspace.databases()).map(|db| ctx.keyspace.live_keys(db)).sum());
-        }
-        "pubsub|numsub" | "pubsub|shardnumsub" => {
-            let channels = &ctx.args[2..];
-            reply.array(2 * channels.len());
-            for channel in channels {
-                reply.bulk(channel);
-                reply.int(0);
-            }
-        }
-        "pubsub|numpat" | "slowlog|len" => reply.int(0),
-        "slowlog|get" if ctx.keyspace.level().follows_redis_8_8 => {
-            slowlog_count(ctx.args)?;
-            reply.array(0);
-        }
-        _ => reply.array(0),
+/// Every acknowledged write is durable, so the last save is now.
+pub(super) fn lastsave(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    reply.int((ctx.keyspace.time_ms() / 1000).cast_signed());
+    Ok(())
+}
+
+pub(super) fn memory_stats(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    ctx.keyspace.needs_all(AllKeys::Loaded);
+    reply.map(1);
+    reply.bulk(b"keys.count");
+    reply.count((0..ctx.keyspace.databases()).map(|db| ctx.keyspace.live_keys(db)).sum());
+    Ok(())
+}
+
+pub(super) fn numsub(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    let channels = &ctx.args[2..];
+    reply.array(2 * channels.len());
+    for channel in channels {
+        reply.bulk(channel);
+        reply.int(0);
     }
+    Ok(())
+}
+
+pub(super) fn slowlog_get(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    if ctx.keyspace.level().follows_redis_8_8 {
+        slowlog_count(ctx.args)?;
+    }
+    reply.array(0);
+    Ok(())
+}
+
+pub(super) fn zero(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    reply.int(0);
+    Ok(())
+}
+
+pub(super) fn empty(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    reply.array(0);
     Ok(())
 }
 
@@ -77,7 +72,7 @@ pub fn slowlog_count(args: &[&[u8]]) -> Result<usize, CommandError> {
 }
 
 /// The requested INFO sections, as far as they follow from the replicated state.
-fn info(ctx: &ReadCtx<'_>) -> String {
+fn info_text(ctx: &ReadCtx<'_>) -> String {
     let asked = |name: &str| {
         let is_all = |word: &&[u8]| {
             ["all", "default", "everything"].iter().any(|all| word.eq_ignore_ascii_case(all.as_bytes()))

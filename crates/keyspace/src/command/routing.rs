@@ -8,7 +8,7 @@ use quorate_inject::{Bug, is_injected};
 use quorate_script::Sha;
 
 use super::admission::once_inner;
-use super::{Command, Flags, Handler};
+use super::{Command, Flags, Handler, Props};
 use crate::command;
 use crate::state::keyspace::Keyspace;
 use crate::state::settings::is_common;
@@ -47,10 +47,10 @@ impl SlotMap {
                 return self.shard_set_of_line(&args[3..]);
             }
             "once" if args.len() > 1 => return ShardSet::Anywhere,
-            "script|exists" | "script|show" => return ShardSet::One(0),
-            // Settings and captures are replicated to every shard.
-            "config|set" | "xcfgset" => return ShardSet::Several,
-            "sort" | "sort_ro" if uses_undeclared_keys(command, args) => return ShardSet::Several,
+            _ if command.has(Props::FIRST_SHARD) => return ShardSet::One(0),
+            _ if command.has(Props::EVERY_SHARD) || uses_key_patterns(command, args) => {
+                return ShardSet::Several;
+            }
             _ => {}
         }
         // Any shard can report invalid key arguments.
@@ -76,7 +76,7 @@ fn needs_all_shards(command: &Command, args: &[&[u8]]) -> bool {
         return changes_shared_state(args);
     }
     let is_local =
-        matches!(command.handler, Handler::Session) || is_script(command) || command.name == "debug|sleep";
+        matches!(command.handler, Handler::Session) || is_script(command) || command.has(Props::ANY_SHARD);
     !is_local && (command.is_write() || uses_undeclared_keys(command, args))
 }
 
@@ -193,10 +193,6 @@ pub(crate) fn resolve_any(args: &[&[u8]]) -> Option<&'static Command> {
     command::resolve_logged(args, behaviour(NEWEST)).ok()
 }
 
-fn has_keys(command: &Command, args: &[&[u8]]) -> bool {
-    command.key_positions(args).is_ok_and(|positions| !positions.is_empty())
-}
-
 /// Whether the command runs a script or a function, which may access any key.
 pub(crate) fn is_script(command: &Command) -> bool {
     ["eval", "evalsha", "fcall"]
@@ -212,13 +208,11 @@ pub(crate) fn may_use_undeclared_keys(name: &[u8]) -> bool {
 
 /// Whether a command reads or changes keys that it does not declare.
 pub(crate) fn uses_undeclared_keys(command: &Command, args: &[&[u8]]) -> bool {
-    match command.name {
-        "keys" | "scan" | "clusterscan" | "dbsize" | "randomkey" | "flushall" | "flushdb" | "swapdb"
-        | "info" => true,
-        "sort" | "sort_ro" => args.windows(2).skip(1).any(|pair| {
-            let is_pattern = [&b"BY"[..], b"GET"].iter().any(|word| pair[0].eq_ignore_ascii_case(word));
-            is_pattern && pair[1].contains(&b'*')
-        }),
-        name => name.starts_with("debug|") && name != "debug|sleep" && !has_keys(command, args),
-    }
+    command.has(Props::ALL_KEYS) || uses_key_patterns(command, args)
+}
+
+fn uses_key_patterns(command: &Command, args: &[&[u8]]) -> bool {
+    let is_option = |word: &[u8]| word.eq_ignore_ascii_case(b"BY") || word.eq_ignore_ascii_case(b"GET");
+    command.has(Props::KEY_PATTERNS)
+        && args.windows(2).skip(1).any(|pair| is_option(pair[0]) && pair[1].contains(&b'*'))
 }

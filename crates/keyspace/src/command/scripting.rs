@@ -429,8 +429,7 @@ impl<'a> ScriptCalls<'a> {
             }
             Handler::Session | Handler::Container => {
                 let now_ms = self.keyspace.time_ms();
-                node_queries::execute(
-                    command,
+                command.in_scripts.unwrap_or(node_queries::empty)(
                     &ReadCtx::new(self.keyspace, self.db, args, now_ms, seed),
                     reply,
                 )

@@ -10,12 +10,12 @@ use std::collections::BTreeMap;
 use quorate_data::error::CommandError;
 use quorate_inject::{Bug, is_injected};
 
-use super::Command;
 use super::context::WriteCtx;
 use super::participant::{Step, put_step, take_step};
 use super::reply::Reply;
 use super::speculation::uses_only_its_keys;
 use super::two_phase_commit::{number, tid};
+use super::{Command, Props};
 use crate::state::keyspace::Keyspace;
 use crate::state::shared_locks::PreparedCommands;
 use crate::state::txn_locks::{CommitRecord, TxnId};
@@ -28,8 +28,7 @@ const RUN: &[u8] = b"\0run";
 /// Whether a command may be prepared under a shared lock: it uses only the keys that it names, and never blocks.
 #[must_use]
 pub fn may_share_locks(command: &Command, args: &[&[u8]]) -> bool {
-    uses_only_its_keys(command, args)
-        || matches!(command.name, "xadd" | "xack" | "xdel" | "xtrim" | "xlen" | "xrange" | "xrevrange")
+    uses_only_its_keys(command, args) || command.has(Props::SHARES_LOCKS)
 }
 
 /// The position and the transaction that a step runs.

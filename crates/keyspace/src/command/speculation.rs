@@ -3,28 +3,14 @@
 use quorate_inject::{Bug, is_injected};
 
 use super::routing::uses_undeclared_keys;
-use super::{Command, Flags, Group, Handler, is_lease_command};
+use super::{Command, Flags, Handler, Props, is_lease_command};
 use crate::state::keyspace::Keyspace;
 
 /// Whether a command other than a script may run on copies of its keys.
 pub(crate) fn uses_only_its_keys(command: &Command, args: &[&[u8]]) -> bool {
-    let is_eligible = match command.group {
-        Group::String => !is_lease_command(command, args),
-        Group::Bitmap
-        | Group::Geo
-        | Group::Hash
-        | Group::Hyperloglog
-        | Group::List
-        | Group::Set
-        | Group::SortedSet => true,
-        _ => match command.name {
-            "del" | "unlink" | "exists" | "type" | "touch" | "rename" | "renamenx" | "persist" => true,
-            "expire" | "pexpire" | "expireat" | "pexpireat" | "ttl" | "pttl" | "time" => true,
-            "sort" | "sort_ro" => !uses_undeclared_keys(command, args),
-            _ => false,
-        },
-    };
-    is_eligible
+    command.has(Props::OWN_KEYS_ONLY)
+        && !is_lease_command(command, args)
+        && !uses_undeclared_keys(command, args)
         && matches!(command.handler, Handler::Read(_) | Handler::Write(_) | Handler::Connection(_))
         && !command.flags.intersects(Flags::BLOCKING.union(Flags::INTERNAL))
 }

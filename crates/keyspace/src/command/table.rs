@@ -1,7 +1,7 @@
 //! The command table, with one submodule per command group.
 //!
-//! Names, arities, flags, key positions and ACL categories are those of Redis 7.2, which clients rely on. Key flags are those of Redis 8.8;
-//! `introspect/key_flags.rs` lists where earlier cluster versions differ.
+//! Names, arities, flags, key positions and ACL categories are those of Redis 7.2, which clients rely on. Key flags are those of Redis 8.8.
+//! Scripts can read `COMMAND LIST` and `COMMAND DOCS`, so the order and the texts of released records must not change.
 
 mod acl;
 mod bitmaps;
@@ -90,6 +90,11 @@ macro_rules! key_flags {
     ($($flag:ident)*) => { $crate::command::KeyFlags::empty()$(.union($crate::command::KeyFlags::$flag))* };
 }
 use key_flags;
+
+macro_rules! props {
+    ($($prop:ident)*) => { $crate::command::Props::empty()$(.union($crate::command::Props::$prop))* };
+}
+use props;
 
 /// Keys from position `first` on, see [`FindKeys::Range`].
 const fn range(first: usize, last: i32, step: usize, flags: KeyFlags) -> KeySpec {

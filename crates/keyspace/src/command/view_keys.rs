@@ -8,7 +8,7 @@ use scoped_tls_hkt::scoped_thread_local;
 use super::context::ReadCtx;
 use super::panic_isolation::contain;
 use super::reply::Reply;
-use super::{Categories, Command, Flags, Handler, KeyFlags, node_queries, resolve_logged};
+use super::{Categories, Command, Flags, Handler, KeyFlags, Props, resolve_logged};
 use crate::state::keyspace::Keyspace;
 use crate::state::read_views::ViewDatabase;
 use crate::state::table::Record;
@@ -54,8 +54,7 @@ pub(crate) fn has_undeclared_keys(command: &Command) -> bool {
     command.categories.contains(Categories::SCRIPTING)
         || command.keys.iter().any(|spec| spec.flags.contains(KeyFlags::INCOMPLETE))
         || is_on_data && command.keys.is_empty()
-        // BY and GET patterns build key names from elements.
-        || command.name.starts_with("sort")
+        || command.has(Props::KEY_PATTERNS)
 }
 
 impl Keyspace {
@@ -99,7 +98,7 @@ impl Source<'_> {
             let (ctx, reply) = (ReadCtx::new(into, db, args, into.time_ms(), seed), &mut Reply::discard());
             let _ = contain(|| match command.handler {
                 Handler::Read(read) | Handler::ReadOrBlock { read, .. } => read(&ctx, reply),
-                Handler::Session => node_queries::execute(command, &ctx, reply),
+                Handler::Session => command.in_scripts.map_or(Ok(()), |read| read(&ctx, reply)),
                 _ => Ok(()),
             });
             let (keys, needs_all) = take_lookups(into);

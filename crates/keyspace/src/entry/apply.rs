@@ -17,6 +17,7 @@ use crate::command::idempotent_retries::{RequestId, request_hash};
 use crate::command::meter::CallContext;
 use crate::command::recorded_reply::ReplyFormat;
 use crate::command::reply::{CommandStart, Reply};
+use crate::command::{Props, has_props};
 use crate::entry::batch::{Args, BatchError, BatchReader, Element, Header, SHARDED_EPOCH, Step, Watch};
 use crate::state::blocked_clients::BlockedId;
 use crate::state::change_capture::ORIGIN_BACKLOG_FULL;
@@ -679,10 +680,9 @@ impl Keyspace {
         if name.eq_ignore_ascii_case(b"XGROUP") && key.eq_ignore_ascii_case(b"ACK") {
             return self.level().supports_once && !self.is_subscriber_position(db, args);
         }
-        let may_be = ["extend", "release", "qack", "qcomplete", "qprogress"]
-            .iter()
-            .any(|guard| name.eq_ignore_ascii_case(guard.as_bytes()));
-        may_be && command::resolve_logged(args, self.level()).is_ok() && !self.is_token_valid(db, key, token)
+        has_props(name, Props::CHECKS_TOKEN)
+            && command::resolve_logged(args, self.level()).is_ok()
+            && !self.is_token_valid(db, key, token)
     }
 
     /// Adds an entry to the running digest: its payload, its effects, its replies and the resulting counters (R10).

@@ -10,6 +10,7 @@ use quorate_data::value::{Parts, Value};
 
 use super::batch::{Element, Step};
 use crate::command::routing::unwrap_once;
+use crate::command::{Props, has_props};
 use crate::state::keyspace::Keyspace;
 
 /// An entry may always write this much, so that a small cache evicts instead of refusing.
@@ -21,25 +22,6 @@ const MEMBER_BYTES: usize = 32;
 /// The most fields of a new value whose lengths are added up. RENAME sets a value of any size in constant time.
 const FIELDS_MAX: usize = 1 << 12;
 
-/// Beside those whose name ends in STORE, the commands that may store more than their arguments, or move what another has stored.
-const COMMANDS: [&str; 15] = [
-    "sort",
-    "bitop",
-    "georadius",
-    "georadiusbymember",
-    "setrange",
-    "setbit",
-    "bitfield",
-    "eval",
-    "evalsha",
-    "fcall",
-    "copy",
-    "move",
-    "rename",
-    "renamenx",
-    "append",
-];
-
 /// The large values that the current entry has written.
 #[derive(Default)]
 pub(super) struct Growth {
@@ -49,12 +31,9 @@ pub(super) struct Growth {
 }
 
 pub(crate) fn may_store_much(args: &[&[u8]]) -> bool {
-    let is_listed = |name: &&[u8]| {
-        name.last_chunk::<5>().is_some_and(|end| end.eq_ignore_ascii_case(b"store"))
-            || COMMANDS.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes()))
-    };
+    // SET needs no lookup.
     args.first().is_some_and(|name| name.len() > "set".len())
-        && unwrap_once(args).first().is_some_and(is_listed)
+        && unwrap_once(args).first().is_some_and(|name| has_props(name, Props::STORES_MUCH))
 }
 
 /// The size of a value, extrapolated from `fields_max` of its fields. With all of them, it is a lower bound of its memory.

@@ -8,7 +8,7 @@ use crate::command::admission::{is_audited, redacted_args};
 use crate::command::routing::{is_script, script_of, uses_undeclared_keys};
 use crate::command::speculation::uses_only_its_keys;
 use crate::command::view_keys::has_undeclared_keys;
-use crate::command::{Command, Flags, flags_by_arguments, introspect, is_lease_command, table};
+use crate::command::{Command, Flags, Props, flags_by_arguments, introspect, is_lease_command, table};
 use crate::entry::growth::may_store_much;
 use crate::{Reply, SlotMap, may_share_locks};
 
@@ -41,10 +41,10 @@ fn describe(command: &'static Command, args: &[&[u8]]) -> String {
         ("lease", is_lease_command(command, args)),
         ("audited", is_audited(command)),
         ("stores-much", may_store_much(args)),
-        ("heavy", command.name == "keys" || crate::entry::jobs::meter::HEAVY.contains(&command.name)),
-        ("needs-home", crate::regions::access::needs_home(command) && command.is_write()),
-        ("primary-region", crate::regions::access::is_for_primary(command)),
-        ("in-scripts", crate::command::node_queries::is_supported(command)),
+        ("heavy", command.has(Props::HEAVY)),
+        ("needs-home", command.has(Props::NEEDS_HOME) && command.is_write()),
+        ("primary-region", command.has(Props::PRIMARY_REGION)),
+        ("in-scripts", command.in_scripts.is_some()),
     ];
     let line = redacted_args(command, args, |_| true).join(&b' ');
     let shards = SlotMap::even(4).shard_set(command, args);

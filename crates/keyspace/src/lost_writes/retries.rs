@@ -2,8 +2,8 @@
 
 use super::guard::{FUNCTION_START, Guard, SCRIPT_START};
 use crate::command::idempotent_retries::{REPLY_LOST, parse_result};
-use crate::command::named;
 use crate::command::routing::is_script;
+use crate::command::{Props, named};
 use crate::entry::batch::Step;
 use crate::state::deferred_effects::{Condition, LostRequest, Mark};
 use crate::state::keyspace::Keyspace;
@@ -67,9 +67,7 @@ impl Keyspace {
             Step::Command { args, .. } => named(args).is_some_and(|command| {
                 !command.is_write() && !command.keys.is_empty()
                     || is_script(command)
-                    || ["store", "get", "copy", "sort", "bitop", "pfmerge"]
-                        .iter()
-                        .any(|part| command.name.contains(part))
+                    || command.has(Props::READS_DATA)
             }),
             Step::Local(_) => false,
         });

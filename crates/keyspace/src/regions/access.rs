@@ -10,7 +10,7 @@ use quorate_script::Sha;
 
 use crate::command::admission::Route;
 use crate::command::routing::{resolve_any, unwrap_once};
-use crate::command::{Categories, Command, Flags, Handler};
+use crate::command::{Command, Flags, Handler, Props, Secrets};
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::table::{Destination, Placement, SLOTS, Scope, Service, slot_of};
 use crate::state::users::NODE_USER;
@@ -41,22 +41,9 @@ const FOREIGN_KEYS: CommandError = CommandError::fixed(
     "CROSSREGION the command would change keys that this region does not write: see QUORATE REGION WRITERS",
 );
 
-/// Whether only the primary region runs a command.
-pub(crate) fn is_for_primary(command: &Command) -> bool {
-    command.is_write() && (command.name.starts_with("acl|") || command.name.starts_with("function|"))
-}
-
 /// Whether a command may have effects.
 fn may_write(command: &Command) -> bool {
     command.is_write() && !command.flags.contains(Flags::READONLY)
-}
-
-/// Whether a command keeps state that two regions could not merge.
-pub(crate) fn needs_home(command: &Command) -> bool {
-    let is_group = ["xreadgroup", "xack", "xackdel", "xclaim", "xautoclaim", "xnack", "xsub", "xcfgset"]
-        .contains(&command.name);
-    let is_queue = command.name.starts_with('q') && command.categories.contains(Categories::QUEUE);
-    is_group || is_queue || command.name == "lock" || command.name.starts_with("xgroup|")
 }
 
 /// The command that does the work, and its keys.
@@ -87,16 +74,16 @@ impl Placement {
     #[must_use]
     pub fn scope(&self, command: &'static Command, args: &[&[u8]]) -> Scope {
         let (command, keys) = subject(command, args);
-        if is_for_primary(command) {
+        if command.has(Props::PRIMARY_REGION) {
             return self.scope_of_primary();
         }
         let writes = !command.flags.contains(Flags::READONLY) && command.name != "watch";
         let scope = keys.fold(Scope::ANYWHERE, |scope, key| scope.and(self.scope_of_key(key, writes)));
-        match command.name {
-            "sort" | "sort_ro" => {
+        match command.has(Props::KEY_PATTERNS) {
+            true => {
                 sort_prefixes(args).fold(scope, |scope, prefix| scope.and(self.scope_of_key(prefix, false)))
             }
-            _ => scope,
+            false => scope,
         }
     }
 
@@ -104,7 +91,7 @@ impl Placement {
     #[must_use]
     pub fn uses_copies(&self, command: &'static Command, args: &[&[u8]]) -> bool {
         let (command, mut keys) = subject(command, args);
-        is_for_primary(command) || keys.any(|key| self.is_shared(key))
+        command.has(Props::PRIMARY_REGION) || keys.any(|key| self.is_shared(key))
     }
 
     /// Whether this is the primary region.
@@ -206,10 +193,10 @@ impl Keyspace {
         };
         match inner.name {
             "swapdb" => return Err(NO_SWAP),
-            "debug|populate" if !writes_all() => return Err(FOREIGN_KEYS),
+            _ if inner.has(Props::CREATES_ANY_KEY) && !writes_all() => return Err(FOREIGN_KEYS),
             // A node applies the users of its configuration file at its start. Outside of the primary region the handler skips them.
-            "acl|setuser" if user == NODE_USER => return Ok(()),
-            _ if !is_for_primary(inner) && keys.clone().next().is_none() => return Ok(()),
+            _ if inner.secrets == Secrets::AclRules && user == NODE_USER => return Ok(()),
+            _ if !inner.has(Props::PRIMARY_REGION) && keys.clone().next().is_none() => return Ok(()),
             _ => {}
         }
         if let Some(refusal) = placement.refusal(placement.scope(command, args), route) {
@@ -220,11 +207,11 @@ impl Keyspace {
             records.any(|record| matches!(record.value, Value::Lock(_) | Value::Queue(_)))
         };
         // EXTEND and RELEASE also take the token of a cache lease, which is local.
-        let is_claim = matches!(inner.name, "extend" | "release");
+        let is_claim = inner.props.contains(Props::LEASE | Props::CHECKS_TOKEN);
         let lacks_home = inner.is_write()
-            && (is_claim || needs_home(inner))
+            && (is_claim || inner.has(Props::NEEDS_HOME))
             && keys.any(|key| placement.is_shared(key) && (!is_claim || holds_claims(key)));
-        let shares_claims = matches!(inner.name, "rename" | "renamenx" | "copy")
+        let shares_claims = inner.has(Props::COPIES_KEY)
             && matches!(Vec::from_iter(subject(command, args).1)[..], [from, to] if placement.is_shared(to) && holds_claims(from));
         if lacks_home || shares_claims { Err(NO_HOME) } else { Ok(()) }
     }

@@ -14,7 +14,7 @@
 //! | `copy` | the first copy of a new region |
 //! | `status` | what operators see |
 
-pub(crate) mod access;
+mod access;
 mod config;
 mod copy;
 mod exchange;

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use quorate_keyspace::command::{Props, has_props};
 use quorate_keyspace::{
     BlockedId, Keyspace, NO_MEMORY_FOR_REPLY, ParallelRead, RUN_MAX, Random, ReadOutcome, RecordedReply,
     Workers,
@@ -60,7 +61,7 @@ pub(super) fn write_read_reply(
         client
             .write(&mut |reply| outcome = keyspace.read_as_user(client.user(), db, args, now_ms, seed, reply))
     };
-    if client.touches() || args[0].eq_ignore_ascii_case(b"touch") {
+    if client.touches() || has_props(args[0], Props::TOUCHES) {
         read();
     } else {
         keyspace.without_touch(read);

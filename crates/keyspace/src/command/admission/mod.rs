@@ -21,10 +21,9 @@ use quorate_data::level::Behaviour;
 use quorate_inject::{Bug, is_injected};
 
 use super::permissions::Denied;
-use super::{job_queues, node_queries};
 use crate::command::context::check_blocking_size;
 use crate::command::lookup::resolve_at;
-use crate::command::{Categories, Command, Flags, Handler};
+use crate::command::{Categories, Command, Flags, Handler, Props};
 
 pub use self::{
     applying::HIDES_INTERNAL_SETTING,
@@ -154,15 +153,15 @@ fn admit_special(
     command: &'static Command,
     args: &[&[u8]],
 ) -> Result<(), Refusal> {
+    command.limits.map_or(Ok(()), |check| check(args))?;
     match command.name {
         "once" => admit_once_inner(caller, route, args),
         "qadd" | "qsaga" => {
             let depth = if let Route::NewJob(depth) = route { depth + 1 } else { 1 };
             nested::calls(command, args).try_for_each(|text| admit_new_job(caller, depth, text))
         }
-        "qcomplete" => Ok(job_queues::check_result(args)?),
         "xreadgroup" => Ok(check_blocking_read(route, command, args, args)?),
-        _ if is_debug(command) && !caller.may_debug(route) => Err(DEBUG_NOT_ALLOWED.into()),
+        _ if command.has(Props::DEBUG) && !caller.may_debug(route) => Err(DEBUG_NOT_ALLOWED.into()),
         _ if matches!(route, Route::NewJob(_)) && secrets::has_password(command, args) => {
             Err(PASSWORD_IN_JOB.into())
         }
@@ -223,9 +222,9 @@ fn check_blocking_read(
 }
 
 fn check_in_script(caller: &impl Caller, command: &Command) -> Result<(), CommandError> {
-    let is_answered = caller.level().scripts_may_call_info && node_queries::is_supported(command);
+    let is_answered = caller.level().scripts_may_call_info && command.in_scripts.is_some();
     let is_forbidden = command.flags.contains(Flags::NOSCRIPT);
-    let is_excepted = || is_debug(command) && caller.may_debug(Route::Script);
+    let is_excepted = || command.has(Props::DEBUG) && caller.may_debug(Route::Script);
     let may_run = is_answered || runs_in_apply(command) && (!is_forbidden || is_excepted());
     if may_run { Ok(()) } else { Err(NOT_FROM_SCRIPTS) }
 }
@@ -237,8 +236,4 @@ fn is_allowed_in_jobs(command: &Command) -> bool {
 
 fn runs_in_apply(command: &Command) -> bool {
     !matches!(command.handler, Handler::Session | Handler::Container)
-}
-
-fn is_debug(command: &Command) -> bool {
-    command.name.starts_with("debug|")
 }

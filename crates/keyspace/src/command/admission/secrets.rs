@@ -1,6 +1,6 @@
 //! Selects the commands for the audit log, and redacts secret arguments for the audit log, MONITOR and SLOWLOG.
 
-use crate::command::{Command, named};
+use crate::command::{Command, Props, Secrets, named};
 
 /// Replaces a secret.
 const REDACTED: &[u8] = b"(redacted)";
@@ -19,31 +19,6 @@ const PASSWORDS_IN_JOBS: &[&str] = &[
     "region-arbiter-password",
 ];
 
-/// The commands that change users, settings or cluster members, or delete data in bulk.
-const AUDITED: [&str; 21] = [
-    "acl|deluser",
-    "acl|load",
-    "acl|setuser",
-    "config|rewrite",
-    "config|set",
-    "failover",
-    "flushall",
-    "flushdb",
-    "function|delete",
-    "function|flush",
-    "function|load",
-    "function|restore",
-    "quorate|failover",
-    "quorate|node",
-    "quorate|rebalance",
-    "quorate|recover",
-    "quorate|region",
-    "quorate|slots",
-    "quorate|upgrade",
-    "shutdown",
-    "swapdb",
-];
-
 fn is(arg: &[u8], word: &str) -> bool {
     arg.eq_ignore_ascii_case(word.as_bytes())
 }
@@ -56,7 +31,7 @@ fn is_password_in_job(name: &[u8]) -> bool {
 /// Whether the audit log reports a command.
 #[must_use]
 pub fn is_audited(command: &Command) -> bool {
-    AUDITED.contains(&command.name)
+    command.has(Props::AUDITED)
 }
 
 /// The arguments of a command with its secrets redacted, also if the command is malformed.
@@ -92,7 +67,7 @@ pub fn audit_line(
 ) -> (String, String) {
     let mut words = redacted_args(command, args, is_secret);
     let mut outcome = error.map_or("done".into(), String::from_utf8_lossy).into_owned();
-    if command.name == "acl|setuser" {
+    if command.secrets == Secrets::AclRules {
         for (at, arg) in args.iter().enumerate().skip(2) {
             let is_secret = match (at, error) {
                 (2, _) => error.is_some() && arg.iter().any(|byte| matches!(byte, b'>' | b'<' | b' ')),
@@ -111,27 +86,25 @@ pub fn audit_line(
 
 /// Whether a command line has a password in clear text.
 pub(super) fn has_password(command: &Command, args: &[&[u8]]) -> bool {
-    match command.name {
-        "acl|setuser" => args[2..].iter().any(|arg| arg.iter().any(|byte| matches!(byte, b'>' | b'<'))),
+    match command.secrets {
+        Secrets::AclRules => args[2..].iter().any(|arg| arg.iter().any(|byte| matches!(byte, b'>' | b'<'))),
         _ => redacted_args(command, args, is_password_in_job) != args,
     }
 }
 
 fn redact(command: &Command, args: &mut [&[u8]], is_secret: IsSecret) {
-    match command.name {
-        "auth" => hide(args, 1, usize::MAX),
-        "acl|setuser" => hide(args, 2, usize::MAX),
-        "hello" => hide_after(args, 1, "auth", 2),
-        "migrate" => {
-            hide_after(args, 6, "auth", 1);
-            hide_after(args, 6, "auth2", 2);
+    match command.secrets {
+        Secrets::Arguments => hide(args, 1, usize::MAX),
+        Secrets::AclRules => hide(args, 2, usize::MAX),
+        Secrets::Options(from, options) => {
+            options.iter().for_each(|(word, count)| hide_after(args, from, word, *count))
         }
-        "config|set" => {
+        Secrets::Parameters => {
             // At any position: a missing word shifts the pairs.
             let found: Vec<usize> = (2..args.len()).filter(|i| is_secret(args[*i])).collect();
             found.into_iter().for_each(|i| hide(args, i + 1, 1));
         }
-        _ => {}
+        Secrets::None => {}
     }
 }
 
@@ -204,13 +177,5 @@ mod tests {
             "acl setuser u (redacted): ERR Error in modifier (redacted): Syntax error"
         );
         assert_eq!(line(&["acl", "setuser", "u >pw"], Some("ERR no")), "acl setuser (redacted): ERR no");
-    }
-
-    #[test]
-    fn every_audited_name_is_a_command() {
-        for name in AUDITED {
-            let words: Vec<&[u8]> = name.split('|').map(str::as_bytes).collect();
-            assert_eq!(named(&words).map(|command| command.name), Some(name));
-        }
     }
 }

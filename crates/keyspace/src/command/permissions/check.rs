@@ -4,7 +4,7 @@ use quorate_data::error::CommandError;
 use quorate_data::level::{Behaviour, NEWEST, behaviour};
 use smallvec::SmallVec;
 
-use crate::command::{Command, Flags, KeyFlags, KeyPositions, flags_by_arguments, lookup, subcommand};
+use crate::command::{Command, Flags, KeyFlags, KeyPositions, Props, flags_by_arguments, named};
 use crate::state::users::{Access, Acl, NODE_USER, Name, Selector, User};
 
 /// The kind of permission that is missing.
@@ -134,16 +134,18 @@ impl Denied {
     }
 }
 
-/// The internal command that represents CONFIG SET in the log.
-const DIRECTORY_SET: &str = "\0directory.set";
+/// The command whose permission is needed.
+fn client_command(command: &Command) -> &Command {
+    // By name: this is the only internal command that a user causes. It represents CONFIG SET in the log.
+    match command.name {
+        "\0directory.set" => named(&[b"config", b"set"]).expect("CONFIG SET is in the command table"),
+        _ => command,
+    }
+}
 
 /// The name of a command as Redis knows it.
 fn redis_name(command: &Command) -> &'static str {
-    match command.name {
-        DIRECTORY_SET => "config|set",
-        name if name.starts_with("debug|") => "debug",
-        name => name,
-    }
+    if command.has(Props::DEBUG) { "debug" } else { client_command(command).name }
 }
 
 /// A command line being checked. Its keys are found once and shared by all selectors.
@@ -171,14 +173,11 @@ impl Acl {
         args: &[&[u8]],
         level: &'static Behaviour,
     ) -> Result<(), Denied> {
-        let command = match command.name {
-            _ if user == NODE_USER => return Ok(()),
-            DIRECTORY_SET => subcommand(lookup(b"config").expect("CONFIG is in the command table"), b"set")
-                .expect("CONFIG SET is in the command table"),
-            // No client can send these.
-            _ if command.flags.contains(Flags::INTERNAL) => return Ok(()),
-            _ => command,
-        };
+        let command = client_command(command);
+        // No client can send an internal command.
+        if user == NODE_USER || command.flags.contains(Flags::INTERNAL) {
+            return Ok(());
+        }
         self.by_number(user).ok_or(Denied::UserDeleted)?.check_at_level(command, args, level)
     }
 
@@ -259,8 +258,7 @@ fn keys_of(command: &Command, args: &[&[u8]], level: &'static Behaviour) -> Smal
     {
         let mut positions = KeyPositions::new();
         if spec.positions(args, level, &mut positions).is_ok() {
-            let flags = by_arguments
-                .unwrap_or_else(|| crate::command::introspect::declared_flags(command, index, level));
+            let flags = by_arguments.unwrap_or_else(|| crate::command::declared_flags(command, index, level));
             found.extend(positions.into_iter().map(|at| (at, flags)));
         }
     }

@@ -19,7 +19,7 @@ use quorate_inject::{Bug, is_injected};
 
 use super::idempotent_retries::put_result_step;
 use super::participant::put_step;
-use crate::command::{self, Command, Flags, Handler};
+use crate::command::{self, Command, Flags, Handler, Props};
 use crate::state::access_set::{AllKeys, CommandMark};
 use crate::state::cache_leases::DbKey;
 use crate::state::change_capture::Capture;
@@ -176,9 +176,9 @@ impl Keyspace {
 
     /// Emits `\0by` before a command that stores or checks its user, or whose user an operator may ask for (`restore --deletions`).
     fn put_caller(&mut self, shard: usize, done: &ExecutedCommand<'_>) {
-        let name = done.command.name;
-        let is_owned = self.level().owns_sessions && ["qjob", "once", "getlease"].contains(&name);
-        if is_owned || ["qadd", "qsaga", "sort", "xcfgset", "flushall", "flushdb"].contains(&name) {
+        if done.command.has(Props::NEEDS_USER)
+            || done.command.has(Props::NEEDS_OWNER) && self.level().owns_sessions
+        {
             let caller = self.caller.to_string();
             self.put_line(shard, done, &[b"\0by", caller.as_bytes()]);
         }

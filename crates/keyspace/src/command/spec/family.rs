@@ -9,11 +9,12 @@ use super::*;
 pub(crate) struct Family {
     group: Group,
     categories: Categories,
+    props: Props,
 }
 
 impl Family {
-    pub(crate) const fn new(group: Group, categories: Categories) -> Self {
-        Self { group, categories }
+    pub(crate) const fn new(group: Group, categories: Categories, props: Props) -> Self {
+        Self { group, categories, props }
     }
 }
 
@@ -36,6 +37,13 @@ pub(crate) const fn session(family: Family, name: &'static str, arity: i32, flag
         subcommands: &[],
         note: "",
         is_partial: false,
+        props: family.props,
+        secrets: Secrets::None,
+        scans: None,
+        old_key_flags: None,
+        key_flags_by: None,
+        limits: None,
+        in_scripts: None,
         handler: Handler::Session,
     }
 }
@@ -72,6 +80,11 @@ pub(crate) const fn container(
 }
 
 impl Command {
+    /// Adds properties to those of the family.
+    pub(crate) const fn props(self, props: Props) -> Self {
+        Self { props: self.props.union(props), ..self }
+    }
+
     pub(crate) const fn partial(self, note: &'static str) -> Self {
         Self { note, is_partial: true, ..self }
     }
@@ -109,6 +122,12 @@ setters! {
     summary: &'static str,
     tips: &'static [&'static str],
     arguments: &'static [Argument],
+    in_scripts: ReadFn => Some,
+    limits: ArgsCheck => Some,
+    key_flags_by: KeyFlagsFn => Some,
+    old_key_flags: KeyFlags => Some,
+    scans: KeyScan => Some,
+    secrets: Secrets,
     note: &'static str,
     subcommands: &'static [Command],
 }

@@ -4,11 +4,13 @@ mod docs;
 pub(super) mod family;
 mod flags;
 mod keys;
+mod props;
+pub(super) mod variable_flags;
 
 use quorate_data::error::CommandError;
-use quorate_data::level::{NEWEST, behaviour};
+use quorate_data::level::{Behaviour, NEWEST, behaviour};
 
-pub use self::{docs::*, flags::*, keys::*};
+pub use self::{docs::*, flags::*, keys::*, props::*};
 use super::context::{ReadCtx, WriteCtx};
 use super::reply::Reply;
 
@@ -20,6 +22,12 @@ pub type WriteFn = fn(&mut WriteCtx<'_>, &mut Reply<'_>) -> Result<(), CommandEr
 
 /// A predicate on the arguments of a command.
 pub type ArgsPredicate = fn(&[&[u8]]) -> bool;
+
+/// A check of the arguments of a command.
+pub type ArgsCheck = fn(&[&[u8]]) -> Result<(), CommandError>;
+
+/// Derives key flags from the arguments. `None` stands for the declared flags.
+pub type KeyFlagsFn = fn(&[&[u8]], &Behaviour) -> Option<KeyFlags>;
 
 /// What executes a command.
 #[derive(Clone, Copy, Debug)]
@@ -80,11 +88,32 @@ pub struct Command {
     pub note: &'static str,
     /// It does only what its note describes.
     pub is_partial: bool,
+    /// Its properties.
+    pub props: Props,
+    /// Its secret arguments.
+    pub secrets: Secrets,
+    /// Set if it lists or counts the keys of a database.
+    pub scans: Option<KeyScan>,
+    /// The flags of its first key specification before [`Behaviour::follows_redis_8_8`], if they differ.
+    pub old_key_flags: Option<KeyFlags>,
+    /// Set if the arguments decide the key flags.
+    pub key_flags_by: Option<KeyFlagsFn>,
+    /// Limits that admission checks, so that a violation aborts a transaction. It skips [plain](super::admission::is_plain) commands.
+    pub limits: Option<ArgsCheck>,
+    /// For a command of the session: the handler for scripts, which returns only replicated data (R13).
+    pub in_scripts: Option<ReadFn>,
     /// What executes it.
     pub handler: Handler,
 }
 
 impl Command {
+    /// Whether it has any of these properties.
+    #[inline]
+    #[must_use]
+    pub fn has(&self, props: Props) -> bool {
+        self.props.intersects(props)
+    }
+
     /// Whether the command may block with these arguments.
     #[must_use]
     pub fn may_block(&self, args: &[&[u8]]) -> bool {
@@ -100,7 +129,7 @@ impl Command {
     /// The subcommands that COMMAND lists. Redis treats those of DEBUG as plain arguments.
     #[must_use]
     pub fn listed_subcommands(&self) -> &'static [Command] {
-        if self.name == "debug" { &[] } else { self.subcommands }
+        if self.has(Props::DEBUG) { &[] } else { self.subcommands }
     }
 
     /// Whether this number of arguments, including the names, matches the arity.

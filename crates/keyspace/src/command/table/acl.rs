@@ -3,7 +3,7 @@
 use super::*;
 use crate::command::acl;
 
-const ACL: Family = Family::new(Group::Server, categories!());
+const ACL: Family = Family::new(Group::Server, categories!(), props!());
 
 const NO_ACL_FILE: &str = "Fails, as in Redis without an ACL file. Users are stored in the Raft log, and are durable when ACL \
      SETUSER replies.";
@@ -25,6 +25,7 @@ static ACL_SUBCOMMANDS: &[Command] = &[
         .arguments(&[arg("category", "string").optional()])
         .note("Commands are listed in the order of the command table."),
     write(ACL, "acl|deluser", -3, ADMIN, acl::deluser)
+        .props(props!(PRIMARY_REGION AUDITED))
         .since("6.0.0")
         .complexity("O(N) in the number of users")
         .summary("Deletes users and closes their connections, on every node.")
@@ -53,6 +54,7 @@ static ACL_SUBCOMMANDS: &[Command] = &[
         .complexity("O(N) in the number of users")
         .summary("Tells the rules of all users, a line for each."),
     session(ACL, "acl|load", 2, ADMIN)
+        .props(props!(AUDITED))
         .since("6.0.0")
         .complexity("O(N) in the number of users")
         .summary("Fails: users are in the log, not in a file.")
@@ -69,6 +71,8 @@ static ACL_SUBCOMMANDS: &[Command] = &[
         .summary("Fails: users are in the log, not in a file.")
         .note(NO_ACL_FILE),
     write(ACL, "acl|setuser", -3, ADMIN, acl::setuser)
+        .props(props!(PRIMARY_REGION AUDITED))
+        .secrets(Secrets::AclRules)
         .since("6.0.0")
         .complexity("O(N) in the number of rules")
         .summary("Makes or changes a user, on every node.")

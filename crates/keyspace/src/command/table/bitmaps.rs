@@ -2,12 +2,14 @@
 
 use super::*;
 use crate::command::bitmaps;
+use crate::command::spec::variable_flags;
 
-const BITMAP: Family = Family::new(Group::Bitmap, categories!(BITMAP));
+const BITMAP: Family = Family::new(Group::Bitmap, categories!(BITMAP), props!(OWN_KEYS_ONLY));
 
 pub(super) static COMMANDS: &[Command] = &[
     read(BITMAP, "bitcount", -2, flags!(READONLY), bitmaps::bitcount)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY))
         .since("2.6.0")
         .complexity("O(N) in the number of bytes looked at")
         .summary("Counts the ones among the bits of a string.")
@@ -17,6 +19,8 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     write(BITMAP, "bitfield", -2, flags!(WRITE DENYOOM), bitmaps::bitfield)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE VARIABLE_FLAGS))])
+        .props(props!(STORES_MUCH))
+        .key_flags_by(variable_flags::bitfield)
         .since("3.2.0")
         .complexity("O(1) for each step")
         .summary("Reads and changes integers of any width within a string.")
@@ -68,6 +72,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     write(BITMAP, "bitop", -4, flags!(WRITE DENYOOM), bitmaps::bitop)
         .keys(&[range(2, 0, 1, key_flags!(OW UPDATE)), range(3, -1, 1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY STORES_MUCH READS_DATA))
         .since("2.6.0")
         .complexity("O(N) in the number of bytes of the strings")
         .summary("Combines the bits of strings and stores the result.")
@@ -112,6 +117,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0), OFFSET]),
     write(BITMAP, "setbit", 4, flags!(WRITE DENYOOM), bitmaps::setbit)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .props(props!(STORES_MUCH))
         .since("2.2.0")
         .summary("Sets or clears a bit of a string.")
         .arguments(&[key("key", 0), OFFSET, arg("value", "integer")])

@@ -3,7 +3,7 @@
 use super::*;
 use crate::command::databases;
 
-const CLUSTER: Family = Family::new(Group::Cluster, categories!());
+const CLUSTER: Family = Family::new(Group::Cluster, categories!(), props!());
 
 const TOPOLOGY: &str = "The slots of a shard are listed under its \
      [primary](../guides/cluster-clients.md#primaries-and-replicas).";
@@ -21,6 +21,8 @@ pub(super) static COMMANDS: &[Command] = &[
     read(CLUSTER, "clusterscan", -2, flags!(READONLY), databases::scan)
         .level(7)
         .categories(categories!(KEYSPACE))
+        .props(props!(ALL_KEYS))
+        .scans(KeyScan::ClusterPage)
         .since("9.1.0")
         .complexity("O(1) per call, O(N) for all keys")
         .summary("Iterates over the keys of all shards.")

@@ -3,8 +3,8 @@
 use super::*;
 use crate::command::connection;
 
-const CONNECTION: Family = Family::new(Group::Connection, categories!(CONNECTION));
-const CLIENT: Family = Family::new(Group::Connection, categories!(CONNECTION));
+const CONNECTION: Family = Family::new(Group::Connection, categories!(CONNECTION), props!());
+const CLIENT: Family = Family::new(Group::Connection, categories!(CONNECTION), props!());
 
 const CLIENT_TYPE: Argument = one_of(
     "client-type",
@@ -55,6 +55,7 @@ const CLIENT_FILTERS: Argument = one_of(
 
 pub(super) static COMMANDS: &[Command] = &[
     session(CONNECTION, "auth", -2, flags!(NOSCRIPT LOADING STALE FAST NO_AUTH ALLOW_BUSY))
+        .secrets(Secrets::Arguments)
         .complexity("O(N) in the number of passwords of the user")
         .summary("Proves who the client is.")
         .arguments(&[arg("username", "string").optional(), arg("password", "string")])
@@ -67,6 +68,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Answers the given text.")
         .arguments(&[arg("message", "string")]),
     session(CONNECTION, "hello", -1, flags!(NOSCRIPT LOADING STALE FAST NO_AUTH ALLOW_BUSY))
+        .secrets(Secrets::Options(1, &[("auth", 2)]))
         .since("6.0.0")
         .summary("Chooses the protocol, and may authenticate and name the connection.")
         .arguments(&[block(

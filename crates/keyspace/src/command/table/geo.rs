@@ -3,7 +3,7 @@
 use super::*;
 use crate::command::geo;
 
-const GEO: Family = Family::new(Group::Geo, categories!(GEO));
+const GEO: Family = Family::new(Group::Geo, categories!(GEO), props!(OWN_KEYS_ONLY));
 
 const UNIT: Argument =
     one_of("unit", &[token("m", "M"), token("km", "KM"), token("ft", "FT"), token("mi", "MI")]);
@@ -87,6 +87,7 @@ pub(super) static COMMANDS: &[Command] = &[
             stored_after::<6, false>("STORE"),
             stored_after::<6, true>("STOREDIST"),
         ])
+        .props(props!(HEAVY STORES_MUCH))
         .since("3.2.0")
         .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
         .summary("Returns or stores the places within a distance from a point.")
@@ -126,6 +127,7 @@ pub(super) static COMMANDS: &[Command] = &[
             stored_after::<5, false>("STORE"),
             stored_after::<5, true>("STOREDIST"),
         ])
+        .props(props!(HEAVY STORES_MUCH))
         .since("3.2.0")
         .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
         .summary("Returns or stores the places within a distance from a member.")
@@ -175,6 +177,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .note("The last digit of a distance may differ from Redis."),
     write(GEO, "geosearchstore", -8, flags!(WRITE DENYOOM), geo::geosearchstore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, 0, 1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY STORES_MUCH READS_DATA))
         .since("6.2.0")
         .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
         .summary("Stores the places within a circle, a rectangle or a polygon.")

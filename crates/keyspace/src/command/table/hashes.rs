@@ -3,7 +3,7 @@
 use super::*;
 use crate::command::hashes;
 
-const HASH: Family = Family::new(Group::Hash, categories!(HASH));
+const HASH: Family = Family::new(Group::Hash, categories!(HASH), props!(OWN_KEYS_ONLY));
 
 pub(super) static COMMANDS: &[Command] = &[
     write(HASH, "hdel", -3, flags!(WRITE FAST), hashes::hdel)

@@ -3,7 +3,7 @@
 use super::*;
 use crate::command::hyperloglog;
 
-const HYPERLOGLOG: Family = Family::new(Group::Hyperloglog, categories!(HYPERLOGLOG));
+const HYPERLOGLOG: Family = Family::new(Group::Hyperloglog, categories!(HYPERLOGLOG), props!(OWN_KEYS_ONLY));
 
 pub(super) static COMMANDS: &[Command] = &[
     write(HYPERLOGLOG, "pfadd", -2, flags!(WRITE DENYOOM FAST), hyperloglog::pfadd)
@@ -27,6 +27,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[arg("subcommand", "string"), key("key", 0)]),
     write(HYPERLOGLOG, "pfmerge", -2, flags!(WRITE DENYOOM), hyperloglog::pfmerge)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS INSERT)), range(2, -1, 1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY READS_DATA))
         .since("2.8.9")
         .complexity("O(N) in the number of keys, each of which takes some microseconds")
         .summary("Adds the elements of HyperLogLogs to one of them.")

@@ -6,11 +6,11 @@ use crate::command::{
     two_phase_commit,
 };
 
-const INTERNAL: Family = Family::new(Group::Server, categories!());
-const PUBSUB: Family = Family::new(Group::Pubsub, categories!());
-const GENERIC: Family = Family::new(Group::Generic, categories!());
-const LUA: Family = Family::new(Group::Scripting, categories!());
-const TRANSACTIONS: Family = Family::new(Group::Transactions, categories!());
+const INTERNAL: Family = Family::new(Group::Server, categories!(), props!());
+const PUBSUB: Family = Family::new(Group::Pubsub, categories!(), props!());
+const GENERIC: Family = Family::new(Group::Generic, categories!(), props!());
+const LUA: Family = Family::new(Group::Scripting, categories!(), props!());
+const TRANSACTIONS: Family = Family::new(Group::Transactions, categories!(), props!());
 
 /// A write that exists from cluster version `level` on.
 const fn internal(name: &'static str, arity: i32, level: u16, handler: WriteFn) -> Command {

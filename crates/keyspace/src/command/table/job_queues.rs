@@ -3,7 +3,7 @@
 use super::*;
 use crate::command::{blocking, job_queues};
 
-const QUEUE: Family = Family::new(Group::Generic, categories!(KEYSPACE QUEUE));
+const QUEUE: Family = Family::new(Group::Generic, categories!(KEYSPACE QUEUE), props!(NEEDS_HOME));
 
 const OWN_QUEUES: &str = "Quorate extension: see [job queues](../guides/job-queues.md).";
 
@@ -11,6 +11,7 @@ pub(super) static COMMANDS: &[Command] = &[
     write(QUEUE, "qadd", -3, flags!(WRITE DENYOOM FAST), job_queues::qadd)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+        .props(props!(NEEDS_USER STARTS_JOBS))
         .since("9.0.0")
         .complexity("O(log(N)) with N jobs in the queue.")
         .summary("Adds a job to a queue, and answers its id; null if one of that name waits already.")
@@ -41,6 +42,7 @@ pub(super) static COMMANDS: &[Command] = &[
     write(QUEUE, "qsaga", -5, flags!(WRITE DENYOOM FAST), job_queues::qsaga)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+        .props(props!(NEEDS_USER STARTS_JOBS))
         .since("9.0.0")
         .complexity("O(log(N)) with N jobs in the queue.")
         .summary("Adds a job of several steps, of which all are done, or none remains.")
@@ -72,6 +74,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .level(6)
         .blocks(blocking::has_block_option)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .props(props!(ISSUES_TOKEN))
         .since("9.0.0")
         .complexity("O(M log(N)) with M jobs taken of N.")
         .summary("Takes jobs for a while; waits for one if asked to.")
@@ -86,6 +89,7 @@ pub(super) static COMMANDS: &[Command] = &[
     write(QUEUE, "qack", 3, flags!(WRITE FAST), job_queues::qack)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
+        .props(props!(CHECKS_TOKEN))
         .since("9.0.0")
         .complexity("O(log(N)) with N jobs in the queue.")
         .summary("Ends a job that is done.")
@@ -94,6 +98,8 @@ pub(super) static COMMANDS: &[Command] = &[
     write(QUEUE, "qcomplete", 4, flags!(WRITE DENYOOM FAST), job_queues::qcomplete)
         .level(7)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(CHECKS_TOKEN))
+        .limits(job_queues::check_result)
         .since("9.0.0")
         .complexity("O(log(N)) with N jobs in the queue.")
         .summary("Completes a claimed job and stores its result.")
@@ -121,6 +127,7 @@ pub(super) static COMMANDS: &[Command] = &[
     write(QUEUE, "qprogress", 4, flags!(WRITE DENYOOM FAST), job_queues::qprogress)
         .level(7)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(CHECKS_TOKEN))
         .since("9.0.0")
         .complexity("O(log(N)) with N jobs in the queue.")
         .summary("Stores the progress of a claimed job.")
@@ -129,6 +136,7 @@ pub(super) static COMMANDS: &[Command] = &[
     write(QUEUE, "qjob", -4, flags!(WRITE), job_queues::qjob)
         .level(6)
         .keys(&[range(2, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(NEEDS_OWNER STARTS_JOBS))
         .since("9.0.0")
         .complexity("O(log(N)) with N jobs in the queue; O(N log(N)) for all of them.")
         .summary("Pauses a queue; tries jobs anew that were given up, or drops those that nobody has taken.")

@@ -1,10 +1,10 @@
 //! Generic commands on keys of any type, and distributed locks.
 
 use super::*;
-use crate::command::{blocking, databases, dump, keys, locks, migrate, object};
+use crate::command::{blocking, databases, dump, keys, locks, migrate, node_queries, object};
 
-const GENERIC: Family = Family::new(Group::Generic, categories!(KEYSPACE));
-const SERVER: Family = Family::new(Group::Server, categories!());
+const GENERIC: Family = Family::new(Group::Generic, categories!(KEYSPACE), props!());
+const SERVER: Family = Family::new(Group::Server, categories!(), props!());
 
 const OWN_LOCKS: &str = "Quorate extension: see [distributed locks](../guides/distributed-locks.md).";
 
@@ -60,6 +60,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .blocks(blocking::has_block_option)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS INSERT))])
         .categories(categories!(KEYSPACE LOCK))
+        .props(props!(NEEDS_HOME ISSUES_TOKEN))
         .since("9.0.0")
         .summary(
             "Locks a key that holds nothing, and answers a token that was never given before; waits if \
@@ -75,6 +76,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .categories(categories!(KEYSPACE LOCK QUEUE))
+        .props(props!(LEASE CHECKS_TOKEN))
         .since("9.0.0")
         .summary(
             "Keeps a lock or a job for so long from now on at least, or only looks whether a token is valid.",
@@ -85,6 +87,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RM ACCESS DELETE))])
         .categories(categories!(KEYSPACE LOCK QUEUE))
+        .props(props!(LEASE CHECKS_TOKEN))
         .since("9.0.0")
         .summary("Gives a lock back, or a job that is not done.")
         .arguments(&[
@@ -98,6 +101,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .note(OWN_LOCKS),
     write(GENERIC, "copy", -3, flags!(WRITE DENYOOM), keys::copy)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS)), range(2, 0, 1, key_flags!(OW UPDATE))])
+        .props(props!(HEAVY STORES_MUCH COPIES_KEY READS_DATA))
         .since("6.2.0")
         .summary("Copies a value to another key.")
         .arguments(&[
@@ -108,6 +112,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     write(GENERIC, "del", -2, flags!(WRITE), keys::del)
         .keys(&[range(1, -1, 1, key_flags!(RM DELETE))])
+        .props(props!(OWN_KEYS_ONLY))
         .complexity("O(N) in the number of keys")
         .summary("Removes keys.")
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
@@ -121,12 +126,14 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0)]),
     read(GENERIC, "exists", -2, flags!(READONLY FAST), keys::exists)
         .keys(&[range(1, -1, 1, key_flags!(RO))])
+        .props(props!(OWN_KEYS_ONLY))
         .complexity("O(N) in the number of keys")
         .summary("Counts which of the keys exist.")
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
         .arguments(&[key("key", 0).multiple()]),
     write(GENERIC, "expire", -3, flags!(WRITE FAST), keys::expire)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(OWN_KEYS_ONLY))
         .summary("Lets a key expire in so many seconds.")
         .arguments(&[
             key("key", 0),
@@ -139,6 +146,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     write(GENERIC, "expireat", -3, flags!(WRITE FAST), keys::expireat)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(OWN_KEYS_ONLY))
         .since("1.2.0")
         .summary("Lets a key expire at a Unix time in seconds.")
         .arguments(&[
@@ -157,6 +165,8 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0)]),
     read(GENERIC, "keys", 2, flags!(READONLY), databases::keys)
         .categories(categories!(KEYSPACE DANGEROUS))
+        .props(props!(ALL_KEYS HEAVY))
+        .scans(KeyScan::All)
         .complexity("O(N) in the number of keys of the database")
         .summary("Lists the keys that match a pattern.")
         .tips(&["request_policy:all_shards", "nondeterministic_output_order"])
@@ -169,6 +179,7 @@ pub(super) static COMMANDS: &[Command] = &[
     session(GENERIC, "migrate", -6, flags!(WRITE NOSCRIPT MOVABLEKEYS))
         .keys(MIGRATE_KEYS)
         .categories(categories!(KEYSPACE DANGEROUS))
+        .secrets(Secrets::Options(6, &[("auth", 1), ("auth2", 2)]))
         .since("2.6.0")
         .complexity("That of DUMP and DEL here and of RESTORE there, and O(N) for the way")
         .summary("Moves keys to another server.")
@@ -181,6 +192,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ),
     write(GENERIC, "move", 3, flags!(WRITE FAST), keys::move_key)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .props(props!(STORES_MUCH))
         .summary("Moves a key to another database.")
         .arguments(&[key("key", 0), arg("db", "integer")]),
     container(GENERIC, "object", flags!(), OBJECT_SUBCOMMANDS)
@@ -189,11 +201,13 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Container for what is known of a value beside its contents."),
     write(GENERIC, "persist", 2, flags!(WRITE FAST), keys::persist)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(OWN_KEYS_ONLY))
         .since("2.2.0")
         .summary("Takes the expiry off a key.")
         .arguments(&[key("key", 0)]),
     write(GENERIC, "pexpire", -3, flags!(WRITE FAST), keys::pexpire)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(OWN_KEYS_ONLY))
         .since("2.6.0")
         .summary("Lets a key expire in so many milliseconds.")
         .arguments(&[
@@ -207,6 +221,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     write(GENERIC, "pexpireat", -3, flags!(WRITE FAST), keys::pexpireat)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(OWN_KEYS_ONLY))
         .since("2.6.0")
         .summary("Lets a key expire at a Unix time in milliseconds.")
         .arguments(&[
@@ -225,25 +240,31 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0)]),
     read(GENERIC, "pttl", 2, flags!(READONLY FAST), keys::pttl)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .props(props!(OWN_KEYS_ONLY))
         .since("2.6.0")
         .summary("Tells in how many milliseconds a key expires.")
         .tips(&["nondeterministic_output"])
         .arguments(&[key("key", 0)]),
     read(GENERIC, "randomkey", 1, flags!(READONLY), databases::randomkey)
+        .props(props!(ALL_KEYS))
+        .scans(KeyScan::Random)
         .summary("Names some key, each equally likely.")
         .tips(&["request_policy:all_shards", "nondeterministic_output"])
         .note("Never returns an expired key."),
     write(GENERIC, "rename", 3, flags!(WRITE), keys::rename)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(OW UPDATE))])
+        .props(props!(OWN_KEYS_ONLY STORES_MUCH COPIES_KEY))
         .summary("Gives a key another name, replacing what has it.")
         .arguments(&[key("key", 0), key("newkey", 1)]),
     write(GENERIC, "renamenx", 3, flags!(WRITE FAST), keys::renamenx)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(OW INSERT))])
+        .props(props!(OWN_KEYS_ONLY STORES_MUCH COPIES_KEY))
         .summary("Gives a key another name if nothing has it.")
         .arguments(&[key("key", 0), key("newkey", 1)]),
     write(GENERIC, "restore", -4, flags!(WRITE DENYOOM), dump::restore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])
         .categories(categories!(KEYSPACE DANGEROUS))
+        .props(props!(STORES_MUCH STARTS_JOBS))
         .since("2.6.0")
         .complexity("O(N*log(N)) at most in the number of what the value consists of")
         .summary("Makes a key of a value in Redis's serialization.")
@@ -263,6 +284,8 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(RESTORE_ARGUMENTS)
         .note("Like RESTORE."),
     read(GENERIC, "scan", -2, flags!(READONLY), databases::scan)
+        .props(props!(ALL_KEYS))
+        .scans(KeyScan::Page)
         .since("2.8.0")
         .complexity("O(1) per call, O(N) for all keys")
         .summary("Goes through the keys in portions.")
@@ -279,6 +302,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ),
     read(GENERIC, "touch", -2, flags!(READONLY FAST), keys::touch)
         .keys(&[range(1, -1, 1, key_flags!(RO))])
+        .props(props!(OWN_KEYS_ONLY TOUCHES))
         .since("3.2.1")
         .complexity("O(N) in the number of keys")
         .summary("Counts which of the keys exist, as EXISTS does, and marks them as used.")
@@ -289,15 +313,18 @@ pub(super) static COMMANDS: &[Command] = &[
         ),
     read(GENERIC, "ttl", 2, flags!(READONLY FAST), keys::ttl)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .props(props!(OWN_KEYS_ONLY))
         .summary("Tells in how many seconds a key expires.")
         .tips(&["nondeterministic_output"])
         .arguments(&[key("key", 0)]),
     read(GENERIC, "type", 2, flags!(READONLY FAST), keys::type_name)
         .keys(&[range(1, 0, 1, key_flags!(RO))])
+        .props(props!(OWN_KEYS_ONLY))
         .summary("Names the type of a key's value.")
         .arguments(&[key("key", 0)]),
     write(GENERIC, "unlink", -2, flags!(WRITE FAST), keys::del)
         .keys(&[range(1, -1, 1, key_flags!(RM DELETE))])
+        .props(props!(OWN_KEYS_ONLY))
         .since("4.0.0")
         .complexity("O(1) for each key")
         .summary("Removes keys; large values are freed in the background.")
@@ -346,6 +373,7 @@ static MEMORY_SUBCOMMANDS: &[Command] = &[
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
         .note("Does nothing: the allocator returns pages to the operating system by itself."),
     session(SERVER, "memory|stats", 2, flags!())
+        .in_scripts(node_queries::memory_stats)
         .since("4.0.0")
         .summary("Tells what the node's memory is used for.")
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])

@@ -3,7 +3,7 @@
 use super::*;
 use crate::command::lists;
 
-const LIST: Family = Family::new(Group::List, categories!(LIST));
+const LIST: Family = Family::new(Group::List, categories!(LIST), props!(OWN_KEYS_ONLY));
 
 /// One of the two ends of a list.
 const fn end(name: &'static str) -> Argument {
@@ -74,6 +74,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0), arg("index", "integer")]),
     write(LIST, "linsert", 5, flags!(WRITE DENYOOM), lists::linsert)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+        .props(props!(HEAVY))
         .since("2.2.0")
         .complexity("O(N) in the number of elements up to the one looked for")
         .summary("Adds an element before or behind another one.")
@@ -110,6 +111,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0), arg("count", "integer").optional()]),
     read(LIST, "lpos", -3, flags!(READONLY), lists::lpos)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY))
         .since("6.0.6")
         .complexity("O(N) in the number of elements compared")
         .summary("Returns the indices of elements that are equal to one.")
@@ -138,6 +140,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0), arg("start", "integer"), arg("stop", "integer")]),
     write(LIST, "lrem", 4, flags!(WRITE), lists::lrem)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
+        .props(props!(HEAVY))
         .complexity("O(N) in the length of the list")
         .summary("Removes elements that are equal to one.")
         .arguments(&[key("key", 0), arg("count", "integer"), arg("element", "string")]),

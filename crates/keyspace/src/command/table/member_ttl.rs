@@ -3,9 +3,9 @@
 use super::*;
 use crate::command::member_ttl;
 
-const HASH: Family = Family::new(Group::Hash, categories!(HASH));
-const SET: Family = Family::new(Group::Set, categories!(SET));
-const SORTEDSET: Family = Family::new(Group::SortedSet, categories!(SORTEDSET));
+const HASH: Family = Family::new(Group::Hash, categories!(HASH), props!(OWN_KEYS_ONLY));
+const SET: Family = Family::new(Group::Set, categories!(SET), props!(OWN_KEYS_ONLY));
+const SORTEDSET: Family = Family::new(Group::SortedSet, categories!(SORTEDSET), props!(OWN_KEYS_ONLY));
 
 const FIELDS: Argument =
     block("fields", &[arg("numfields", "integer"), arg("field", "string").multiple()]).after("FIELDS");
@@ -98,6 +98,7 @@ pub(super) static WITH_VALUES: &[Command] = &[
     write(HASH, "hgetdel", -5, flags!(WRITE FAST), member_ttl::hgetdel)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
+        .props(props!(READS_DATA))
         .since("8.0.0")
         .complexity("O(log(N)) for each one that is named")
         .summary("Takes fields out of a hash and returns their values.")
@@ -106,6 +107,7 @@ pub(super) static WITH_VALUES: &[Command] = &[
     write(HASH, "hgetex", -5, flags!(WRITE FAST), member_ttl::hgetex)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .props(props!(READS_DATA))
         .since("8.0.0")
         .complexity("O(log(N)) for each one that is named")
         .summary("Returns values of fields of a hash, and changes when they expire.")

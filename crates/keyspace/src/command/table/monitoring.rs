@@ -1,8 +1,9 @@
 //! Monitoring commands, and other commands that administration tools expect.
 
 use super::*;
+use crate::command::node_queries;
 
-const SERVER: Family = Family::new(Group::Server, categories!());
+const SERVER: Family = Family::new(Group::Server, categories!(), props!());
 
 const ALL_NODES: &[&str] =
     &["nondeterministic_output", "request_policy:all_nodes", "response_policy:special"];
@@ -27,6 +28,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("Depends on subcommand.")
         .summary("Container for tracking the keys that cost this node most."),
     session(SERVER, "failover", -1, flags!(ADMIN NOSCRIPT STALE))
+        .props(props!(AUDITED))
         .since("6.2.0")
         .summary("Hands leadership over.")
         .arguments(&[
@@ -120,6 +122,7 @@ static LATENCY_SUBCOMMANDS: &[Command] = &[
 
 static SLOWLOG_SUBCOMMANDS: &[Command] = &[
     session(SERVER, "slowlog|get", -2, flags!(ADMIN LOADING STALE))
+        .in_scripts(node_queries::slowlog_get)
         .since("2.2.12")
         .complexity("O(N) in the number of entries returned")
         .summary("Lists the newest commands that took long.")
@@ -133,6 +136,7 @@ static SLOWLOG_SUBCOMMANDS: &[Command] = &[
         .since("6.2.0")
         .summary("Lists the subcommands."),
     session(SERVER, "slowlog|len", 2, flags!(ADMIN LOADING STALE))
+        .in_scripts(node_queries::zero)
         .since("2.2.12")
         .summary("Counts the commands that took long.")
         .tips(&["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"]),

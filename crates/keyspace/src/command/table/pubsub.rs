@@ -1,9 +1,9 @@
 //! Publish/subscribe.
 
 use super::*;
-use crate::command::pubsub;
+use crate::command::{node_queries, pubsub};
 
-const PUBSUB: Family = Family::new(Group::Pubsub, categories!(PUBSUB));
+const PUBSUB: Family = Family::new(Group::Pubsub, categories!(PUBSUB), props!());
 
 const ALL_NODES_NOTE: &str =
     "Covers the subscribers of all nodes. A node learns of subscriptions on other nodes after a short delay.";
@@ -71,6 +71,7 @@ pub(super) static COMMANDS: &[Command] = &[
 
 static PUBSUB_SUBCOMMANDS: &[Command] = &[
     session(PUBSUB, "pubsub|channels", -2, flags!(PUBSUB LOADING STALE))
+        .in_scripts(node_queries::empty)
         .since("2.8.0")
         .complexity("O(N) in the number of channels")
         .summary("Lists channels that this node has subscribers of.")
@@ -81,22 +82,26 @@ static PUBSUB_SUBCOMMANDS: &[Command] = &[
         .since("6.2.0")
         .summary("Lists the subcommands."),
     session(PUBSUB, "pubsub|numpat", 2, flags!(PUBSUB LOADING STALE))
+        .in_scripts(node_queries::zero)
         .since("2.8.0")
         .summary("Counts the patterns that this node has subscribers of.")
         .note(ALL_NODES_NOTE),
     session(PUBSUB, "pubsub|numsub", -2, flags!(PUBSUB LOADING STALE))
+        .in_scripts(node_queries::numsub)
         .since("2.8.0")
         .complexity("O(N) in the number of channels asked for")
         .summary("Counts this node's subscribers of channels.")
         .arguments(&[arg("channel", "string").optional().multiple()])
         .note(ALL_NODES_NOTE),
     session(PUBSUB, "pubsub|shardchannels", -2, flags!(PUBSUB LOADING STALE))
+        .in_scripts(node_queries::empty)
         .since("7.0.0")
         .complexity("O(N) in the number of channels")
         .summary("Lists channels of shards that this node has subscribers of.")
         .arguments(&[arg("pattern", "pattern").optional()])
         .note(ALL_NODES_NOTE),
     session(PUBSUB, "pubsub|shardnumsub", -2, flags!(PUBSUB LOADING STALE))
+        .in_scripts(node_queries::numsub)
         .since("7.0.0")
         .complexity("O(N) in the number of channels asked for")
         .summary("Counts this node's subscribers of channels of shards.")

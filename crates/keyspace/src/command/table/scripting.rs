@@ -3,7 +3,7 @@
 use super::*;
 use crate::command::{functions, scripting};
 
-const LUA: Family = Family::new(Group::Scripting, categories!(SCRIPTING));
+const LUA: Family = Family::new(Group::Scripting, categories!(SCRIPTING), props!());
 const MAY_WRITE: Flags = flags!(NOSCRIPT STALE SKIP_MONITOR MAY_REPLICATE NO_MANDATORY_KEYS MOVABLEKEYS);
 const ONLY_READS: Flags = flags!(READONLY NOSCRIPT STALE SKIP_MONITOR NO_MANDATORY_KEYS MOVABLEKEYS);
 
@@ -29,6 +29,7 @@ macro_rules! call_arguments {
 pub(super) static COMMANDS: &[Command] = &[
     write(LUA, "eval", -3, MAY_WRITE, scripting::eval)
         .keys(&[script_keys(key_flags!(RW ACCESS UPDATE))])
+        .props(props!(STORES_MUCH))
         .since("2.6.0")
         .complexity("That of the script")
         .summary("Runs a script.")
@@ -40,6 +41,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ),
     write(LUA, "evalsha", -3, MAY_WRITE, scripting::evalsha)
         .keys(&[script_keys(key_flags!(RW ACCESS UPDATE))])
+        .props(props!(STORES_MUCH))
         .since("2.6.0")
         .complexity("That of the script")
         .summary("Runs a script that is known already.")
@@ -58,6 +60,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(call_arguments!("sha1")),
     write(LUA, "fcall", -3, MAY_WRITE, functions::fcall)
         .keys(&[script_keys(key_flags!(RW ACCESS UPDATE))])
+        .props(props!(STORES_MUCH))
         .since("7.0.0")
         .complexity("That of the script")
         .summary("Calls a function.")
@@ -70,6 +73,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(call_arguments!("function")),
     container(LUA, "script", flags!(), SCRIPT_SUBCOMMANDS)
         .categories(categories!())
+        .props(props!(SCRIPT_CACHE))
         .since("2.6.0")
         .complexity("That of the subcommand")
         .summary("Container of the commands about scripts."),
@@ -82,6 +86,7 @@ pub(super) static COMMANDS: &[Command] = &[
 
 static SCRIPT_SUBCOMMANDS: &[Command] = &[
     read(LUA, "script|exists", -3, flags!(NOSCRIPT), scripting::script_exists)
+        .props(props!(FIRST_SHARD))
         .since("2.6.0")
         .complexity("O(N) in the number of scripts asked for")
         .summary("Says which scripts are known.")
@@ -110,6 +115,7 @@ static SCRIPT_SUBCOMMANDS: &[Command] = &[
         .arguments(&[arg("script", "string")]),
     read(LUA, "script|show", 3, flags!(NOSCRIPT STALE), scripting::script_show)
         .level(7)
+        .props(props!(FIRST_SHARD))
         .since("8.0.0")
         .summary("Returns the source of a cached script.")
         .arguments(&[arg("sha1", "string")]),
@@ -117,6 +123,7 @@ static SCRIPT_SUBCOMMANDS: &[Command] = &[
 
 static FUNCTION_SUBCOMMANDS: &[Command] = &[
     write(LUA, "function|delete", 3, flags!(WRITE NOSCRIPT), functions::delete)
+        .props(props!(PRIMARY_REGION AUDITED))
         .since("7.0.0")
         .summary("Removes a library.")
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
@@ -126,6 +133,7 @@ static FUNCTION_SUBCOMMANDS: &[Command] = &[
         .complexity("O(N) in the length of all libraries")
         .summary("Returns all libraries as bytes for FUNCTION RESTORE."),
     write(LUA, "function|flush", -2, flags!(WRITE NOSCRIPT), functions::flush)
+        .props(props!(PRIMARY_REGION AUDITED))
         .since("7.0.0")
         .complexity("O(N) in the number of libraries")
         .summary("Removes all libraries.")
@@ -151,11 +159,13 @@ static FUNCTION_SUBCOMMANDS: &[Command] = &[
         ])
         .note("Libraries are sorted by name."),
     write(LUA, "function|load", -3, flags!(WRITE DENYOOM NOSCRIPT), functions::load)
+        .props(props!(PRIMARY_REGION AUDITED))
         .since("7.0.0")
         .summary("Keeps a library of functions.")
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
         .arguments(&[token("replace", "REPLACE").optional(), arg("function-code", "string")]),
     write(LUA, "function|restore", -3, flags!(WRITE DENYOOM NOSCRIPT), functions::restore)
+        .props(props!(PRIMARY_REGION AUDITED))
         .since("7.0.0")
         .complexity("O(N) in the length of the payload")
         .summary("Brings back the libraries of FUNCTION DUMP.")

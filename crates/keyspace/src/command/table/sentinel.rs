@@ -3,7 +3,7 @@
 
 use super::*;
 
-const SENTINEL: Family = Family::new(Group::Sentinel, categories!());
+const SENTINEL: Family = Family::new(Group::Sentinel, categories!(), props!());
 
 /// Its subcommands are plain arguments, like those of DEBUG in Redis. An ACL rule such as `+sentinel|masters` therefore allows a first
 /// argument, the same way in every version.

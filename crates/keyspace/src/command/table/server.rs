@@ -1,11 +1,11 @@
 //! Server commands.
 
 use super::*;
-use crate::command::{connection, databases, introspect};
+use crate::command::{connection, databases, introspect, node_queries};
 
-const SERVER: Family = Family::new(Group::Server, categories!());
-const COMMAND: Family = Family::new(Group::Server, categories!(CONNECTION));
-const QUORATE: Family = Family::new(Group::Cluster, categories!());
+const SERVER: Family = Family::new(Group::Server, categories!(), props!());
+const COMMAND: Family = Family::new(Group::Server, categories!(CONNECTION), props!());
+const QUORATE: Family = Family::new(Group::Cluster, categories!(), props!());
 
 const FLUSH: &str = "ASYNC and SYNC behave the same: memory is freed incrementally. \
      [SLOTS](quorate-commands.md#flushall-flushdb) limits it to some slots.";
@@ -41,23 +41,29 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Container for commands about parameters."),
     read(SERVER, "dbsize", 1, flags!(READONLY FAST), databases::dbsize)
         .categories(categories!(KEYSPACE))
+        .props(props!(ALL_KEYS))
+        .scans(KeyScan::Count)
         .summary("Counts the keys of the database.")
         .tips(&["request_policy:all_shards", "response_policy:agg_sum"])
         .note("Expired keys are not counted."),
     write(SERVER, "flushall", -1, flags!(WRITE), databases::flushall)
         .categories(categories!(KEYSPACE DANGEROUS))
+        .props(props!(ALL_KEYS NEEDS_USER AUDITED))
         .summary("Removes all keys of all databases.")
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
         .arguments(FLUSH_OPTIONS)
         .note(FLUSH),
     write(SERVER, "flushdb", -1, flags!(WRITE), databases::flushdb)
         .categories(categories!(KEYSPACE DANGEROUS))
+        .props(props!(ALL_KEYS NEEDS_USER AUDITED))
         .summary("Removes all keys of the database.")
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
         .arguments(FLUSH_OPTIONS)
         .note(FLUSH),
     session(SERVER, "info", -1, flags!(LOADING STALE))
         .categories(categories!(DANGEROUS))
+        .props(props!(ALL_KEYS))
+        .in_scripts(node_queries::info)
         .summary("Tells how the server fares.")
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
         .arguments(&[arg("section", "string").optional().multiple()])
@@ -68,6 +74,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ),
     session(SERVER, "lastsave", 1, flags!(LOADING STALE FAST))
         .categories(categories!(ADMIN DANGEROUS))
+        .in_scripts(node_queries::lastsave)
         .summary("Tells when the node has last finished a snapshot.")
         .tips(&["nondeterministic_output"])
         .note("The time of this node's last snapshot, or of its start."),
@@ -84,6 +91,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Has the node write a snapshot, and waits for it.")
         .note("Like BGSAVE, but waits until the snapshot is complete."),
     session(SERVER, "shutdown", -1, flags!(ADMIN NOSCRIPT LOADING STALE NO_MULTI ALLOW_BUSY))
+        .props(props!(AUDITED))
         .summary("Stops the node after handing over its leadership.")
         .arguments(&[
             one_of("nosave_save", &[token("nosave", "NOSAVE"), token("save", "SAVE")]).optional(),
@@ -97,10 +105,12 @@ pub(super) static COMMANDS: &[Command] = &[
         ),
     write(SERVER, "swapdb", 3, flags!(WRITE FAST), databases::swapdb)
         .categories(categories!(KEYSPACE DANGEROUS))
+        .props(props!(ALL_KEYS AUDITED))
         .since("4.0.0")
         .summary("Exchanges two databases.")
         .arguments(&[arg("index1", "integer"), arg("index2", "integer")]),
     connection(SERVER, "time", 1, flags!(LOADING STALE FAST), connection::time)
+        .props(props!(OWN_KEYS_ONLY))
         .since("2.6.0")
         .summary("Tells the server's time.")
         .tips(&["nondeterministic_output"])
@@ -174,6 +184,7 @@ static CONFIG_SUBCOMMANDS: &[Command] = &[
         .since("2.0.0")
         .summary("Sets the statistics back to zero."),
     session(SERVER, "config|rewrite", 2, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .props(props!(AUDITED))
         .since("2.8.0")
         .summary("Writes the parameters into the configuration file.")
         .note(
@@ -181,6 +192,8 @@ static CONFIG_SUBCOMMANDS: &[Command] = &[
              Fails without a configuration file, as in Redis.",
         ),
     session(SERVER, "config|set", -4, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .props(props!(EVERY_SHARD AUDITED))
+        .secrets(Secrets::Parameters)
         .since("2.0.0")
         .complexity("O(N) in the number of parameters")
         .summary("Sets parameters.")
@@ -205,6 +218,7 @@ static QUORATE_SUBCOMMANDS: &[Command] = &[
         .summary("Tells the digests of the state.")
         .arguments(&[arg("argument", "string").optional().multiple()]),
     session(QUORATE, "quorate|failover", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .props(props!(AUDITED))
         .since("7.2.0")
         .summary("Hands leadership over.")
         .arguments(&[arg("node-id", "integer").optional()]),
@@ -222,11 +236,13 @@ static QUORATE_SUBCOMMANDS: &[Command] = &[
         .summary("Lists the slots that are used most, at all nodes together.")
         .arguments(&[arg("count", "integer").optional()]),
     session(QUORATE, "quorate|node", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .props(props!(AUDITED))
         .since("7.2.0")
         .summary("Lists, promotes, drains and removes nodes.")
         .arguments(&[arg("argument", "string").optional().multiple()]),
     session(QUORATE, "quorate|rebalance", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
         .level(6)
+        .props(props!(AUDITED))
         .since("7.2.0")
         .summary("Gives all shards equal shares; plans that, tells how far it is, or cancels it.")
         .arguments(&[arg("argument", "string").optional().multiple()]),
@@ -237,6 +253,7 @@ static QUORATE_SUBCOMMANDS: &[Command] = &[
         .arguments(&[arg("restore-id", "string"), arg("number", "integer"), arg("chunk", "string")]),
     session(QUORATE, "quorate|recover", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
         .level(7)
+        .props(props!(AUDITED))
         .since("7.2.0")
         .summary(
             "Lists the logs that have lost their majority; ACCEPT-LOSS continues them without the lost \
@@ -292,6 +309,7 @@ static QUORATE_SUBCOMMANDS: &[Command] = &[
         ]),
     session(QUORATE, "quorate|region", -2, flags!(NOSCRIPT LOADING STALE))
         .level(7)
+        .props(props!(AUDITED))
         .since("7.2.0")
         .summary(
             "Lists the regions, their lag and their conflicts; changes the regions or their writers; or \
@@ -342,6 +360,7 @@ static QUORATE_SUBCOMMANDS: &[Command] = &[
         .arguments(&[arg("count", "integer").optional()]),
     session(QUORATE, "quorate|slots", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
         .level(6)
+        .props(props!(AUDITED))
         .since("7.2.0")
         .summary("Lists which shard has which slots and ranges of keys, or moves some.")
         .arguments(&[arg("argument", "string").optional().multiple()]),
@@ -351,6 +370,7 @@ static QUORATE_SUBCOMMANDS: &[Command] = &[
         .arguments(&[arg("argument", "string").optional().multiple()]),
     session(QUORATE, "quorate|upgrade", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
         .level(6)
+        .props(props!(AUDITED))
         .since("7.2.0")
         .summary("Tells the level in force and which comes next; NOW brings it into force.")
         .arguments(&[token("now", "NOW").optional()]),

@@ -3,7 +3,7 @@
 use super::*;
 use crate::command::sets;
 
-const SET: Family = Family::new(Group::Set, categories!(SET));
+const SET: Family = Family::new(Group::Set, categories!(SET), props!(OWN_KEYS_ONLY));
 
 pub(super) static COMMANDS: &[Command] = &[
     write(SET, "sadd", -3, flags!(WRITE DENYOOM FAST), sets::sadd)
@@ -17,17 +17,20 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0)]),
     read(SET, "sdiff", -2, flags!(READONLY), sets::sdiff)
         .keys(&[range(1, -1, 1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY))
         .complexity("O(N) in the number of members of all sets")
         .summary("Returns what is in the first set and in none of the others.")
         .tips(&["nondeterministic_output_order"])
         .arguments(&[key("key", 0).multiple()]),
     write(SET, "sdiffstore", -3, flags!(WRITE DENYOOM), sets::sdiffstore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, -1, 1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY STORES_MUCH READS_DATA))
         .complexity("O(N) in the number of members of all sets")
         .summary("Stores what is in the first set and in none of the others.")
         .arguments(&[key("destination", 0), key("key", 1).multiple()]),
     read(SET, "sinter", -2, flags!(READONLY), sets::sinter)
         .keys(&[range(1, -1, 1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY))
         .complexity("O(N*M) for N members of the smallest of M sets, at worst")
         .summary("Returns what is in all of the sets.")
         .tips(&["nondeterministic_output_order"])
@@ -38,6 +41,7 @@ pub(super) static COMMANDS: &[Command] = &[
             begin: BeginSearch::Index(1),
             find: FindKeys::KeyNum { number: 0, first: 1, step: 1 },
         }])
+        .props(props!(HEAVY))
         .since("7.0.0")
         .complexity("O(N*M) for N members of the smallest of M sets, at worst")
         .summary("Tells how many members are in all of the sets.")
@@ -48,6 +52,8 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     write(SET, "sinterstore", -3, flags!(WRITE DENYOOM), sets::sinterstore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, -1, 1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY STORES_MUCH READS_DATA))
+        .old_key_flags(key_flags!(RW UPDATE))
         .complexity("O(N*M) for N members of the smallest of M sets, at worst")
         .summary("Stores what is in all of the sets.")
         .arguments(&[key("destination", 0), key("key", 1).multiple()]),
@@ -64,6 +70,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .note("The order of a large set depends only on its contents, and is the same on every node."),
     read(SET, "smismember", -3, flags!(READONLY FAST), sets::smismember)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .old_key_flags(key_flags!(RO))
         .since("6.2.0")
         .complexity("O(N) in the number of members named")
         .summary("Tells of several things whether each is in a set.")
@@ -109,12 +116,14 @@ pub(super) static COMMANDS: &[Command] = &[
         ),
     read(SET, "sunion", -2, flags!(READONLY), sets::sunion)
         .keys(&[range(1, -1, 1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY))
         .complexity("O(N) in the number of members of all sets")
         .summary("Returns what is in any of the sets.")
         .tips(&["nondeterministic_output_order"])
         .arguments(&[key("key", 0).multiple()]),
     write(SET, "sunionstore", -3, flags!(WRITE DENYOOM), sets::sunionstore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, -1, 1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY STORES_MUCH READS_DATA))
         .complexity("O(N) in the number of members of all sets")
         .summary("Stores what is in any of the sets.")
         .arguments(&[key("destination", 0), key("key", 1).multiple()]),

@@ -3,7 +3,11 @@
 use super::*;
 use crate::command::sort;
 
-const GENERIC: Family = Family::new(Group::Generic, categories!(SET SORTEDSET LIST DANGEROUS));
+const GENERIC: Family = Family::new(
+    Group::Generic,
+    categories!(SET SORTEDSET LIST DANGEROUS),
+    props!(OWN_KEYS_ONLY KEY_PATTERNS HEAVY),
+);
 
 const BY: Argument = Argument { key_spec: Some(1), ..arg("by-pattern", "pattern").after("BY").optional() };
 const LIMIT: Argument =
@@ -31,6 +35,7 @@ pub(super) static COMMANDS: &[Command] = &[
                 ..found(|_| None, key_flags!(OW UPDATE))
             },
         ])
+        .props(props!(STORES_MUCH NEEDS_USER READS_DATA))
         .complexity("O(N*log(N)) for N elements, O(N) if they stay in their order")
         .summary("Returns or stores the elements of a list, a set or a sorted set in another order.")
         .arguments(&[

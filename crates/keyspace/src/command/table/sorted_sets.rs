@@ -4,7 +4,7 @@ use super::member_ttl::{EXISTENCE, MEMBERS};
 use super::*;
 use crate::command::{blocking, sorted_sets};
 
-const ZSET: Family = Family::new(Group::SortedSet, categories!(SORTEDSET));
+const ZSET: Family = Family::new(Group::SortedSet, categories!(SORTEDSET), props!(OWN_KEYS_ONLY));
 
 const WITHSCORES: Argument = token("withscores", "WITHSCORES").optional();
 const REV: Argument = token("rev", "REV").optional();
@@ -103,12 +103,14 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0), arg("min", "double"), arg("max", "double")]),
     read(ZSET, "zdiff", -3, flags!(READONLY MOVABLEKEYS), sorted_sets::zdiff)
         .keys(&[numkeys(1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY))
         .since("6.2.0")
         .complexity("O(N*K + M*log(M)) for N members of the first of K keys, M of which are left")
         .summary("Returns the members of a sorted set that others do not have.")
         .arguments(&[arg("numkeys", "integer"), key("key", 0).multiple(), WITHSCORES]),
     write(ZSET, "zdiffstore", -4, flags!(WRITE DENYOOM MOVABLEKEYS), sorted_sets::zdiffstore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), numkeys(2, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY STORES_MUCH READS_DATA))
         .since("6.2.0")
         .complexity("O(N*K + M*log(M)) for N members of the first of K keys, M of which are left")
         .summary("Stores the members of a sorted set that others do not have.")
@@ -121,12 +123,14 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0), arg("increment", "integer"), arg("member", "string")]),
     read(ZSET, "zinter", -3, flags!(READONLY MOVABLEKEYS), sorted_sets::zinter)
         .keys(&[numkeys(1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY))
         .since("6.2.0")
         .complexity("O(N*K + M*log(M)) for N members of the smallest of K keys, M of which all have")
         .summary("Returns the members that all of several sorted sets have.")
         .arguments(&[arg("numkeys", "integer"), key("key", 0).multiple(), WEIGHTS, AGGREGATE, WITHSCORES]),
     read(ZSET, "zintercard", -3, flags!(READONLY MOVABLEKEYS), sorted_sets::zintercard)
         .keys(&[numkeys(1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY))
         .since("7.0.0")
         .complexity("O(N*K) for N members of the smallest of K keys")
         .summary("Counts the members that all of several sorted sets have.")
@@ -137,6 +141,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     write(ZSET, "zinterstore", -4, flags!(WRITE DENYOOM MOVABLEKEYS), sorted_sets::zinterstore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), numkeys(2, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY STORES_MUCH READS_DATA))
         .since("2.0.0")
         .complexity("O(N*K + M*log(M)) for N members of the smallest of K keys, M of which all have")
         .summary("Stores the members that all of several sorted sets have.")
@@ -254,6 +259,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0), arg("min", "double"), arg("max", "double"), WITHSCORES, LIMIT]),
     write(ZSET, "zrangestore", -5, flags!(WRITE DENYOOM), sorted_sets::zrangestore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, 0, 1, key_flags!(RO ACCESS))])
+        .props(props!(STORES_MUCH READS_DATA))
         .since("6.2.0")
         .complexity("O(log(N)+M*log(M)) for M members stored out of N")
         .summary("Stores the members in a range of ranks, scores or members.")
@@ -351,6 +357,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[arg("numkeys", "integer"), key("key", 0).multiple(), WEIGHTS, AGGREGATE, WITHSCORES]),
     write(ZSET, "zunionstore", -4, flags!(WRITE DENYOOM MOVABLEKEYS), sorted_sets::zunionstore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), numkeys(2, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY STORES_MUCH READS_DATA))
         .since("2.0.0")
         .complexity("O(N*log(N)) for N members altogether")
         .summary("Stores the members that any of several sorted sets has.")

@@ -4,7 +4,7 @@ use super::*;
 use crate::command::blocking;
 use crate::command::streams::{self, claim, config, delete, groups, info, read, subscribe};
 
-const STREAM: Family = Family::new(Group::Stream, categories!(STREAM));
+const STREAM: Family = Family::new(Group::Stream, categories!(STREAM), props!());
 
 const OWN_SUBSCRIBERS: &str =
     "Quorate extension: see [durable subscribers](../guides/durable-subscriptions.md).";
@@ -38,6 +38,7 @@ const GROUP_ID: Argument = one_of("id-selector", &[arg("id", "string"), token("n
 pub(super) static COMMANDS: &[Command] = &[
     write(STREAM, "xack", -4, flags!(WRITE FAST), groups::xack)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(SHARES_LOCKS NEEDS_HOME))
         .since("5.0.0")
         .complexity("O(1) for each id")
         .summary("Takes entries from those that a group has not acknowledged.")
@@ -45,6 +46,8 @@ pub(super) static COMMANDS: &[Command] = &[
     write(STREAM, "xackdel", -6, flags!(WRITE FAST), delete::xackdel)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE DELETE))])
+        .props(props!(NEEDS_HOME))
+        .old_key_flags(key_flags!(RW DELETE))
         .since("8.2.0")
         .complexity("O(1) for each id")
         .summary("Acknowledges entries and deletes them, or those that no group needs.")
@@ -57,6 +60,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .note("From Redis 8.2."),
     write(STREAM, "xadd", -5, flags!(WRITE DENYOOM FAST), streams::xadd)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(SHARES_LOCKS))
         .since("5.0.0")
         .complexity("O(1) to add, and O(N) in the number of entries trimmed")
         .summary("Adds an entry to a stream.")
@@ -80,6 +84,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     write(STREAM, "xautoclaim", -6, flags!(WRITE FAST), claim::xautoclaim)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
+        .props(props!(NEEDS_HOME))
         .since("6.2.0")
         .complexity("O(1) for a small count")
         .summary("Gives a consumer entries that others have left unacknowledged for long.")
@@ -96,6 +101,7 @@ pub(super) static COMMANDS: &[Command] = &[
     write(STREAM, "xcfgset", -4, flags!(WRITE DENYOOM FAST), config::xcfgset)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(EVERY_SHARD NEEDS_HOME NEEDS_USER))
         .since("8.6.0")
         .complexity("O(1), and O(N) in the numbers of producers that it forgets")
         .summary("Sets how a stream is kept, and which changes of keys are written into it.")
@@ -117,6 +123,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ),
     write(STREAM, "xclaim", -6, flags!(WRITE FAST), claim::xclaim)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(NEEDS_HOME))
         .since("5.0.0")
         .complexity("O(log(N)) in the number of entries not acknowledged, for each id")
         .summary("Gives a consumer entries that were delivered to another.")
@@ -136,6 +143,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     write(STREAM, "xdel", -3, flags!(WRITE FAST), streams::xdel)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
+        .props(props!(SHARES_LOCKS))
         .since("5.0.0")
         .complexity("O(1) for each id")
         .summary("Removes entries from a stream.")
@@ -166,12 +174,14 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Container for what is known of streams."),
     read(STREAM, "xlen", 2, flags!(READONLY FAST), streams::xlen)
         .keys(&[range(1, 0, 1, key_flags!(RO))])
+        .props(props!(SHARES_LOCKS))
         .since("5.0.0")
         .summary("Tells how many entries a stream has.")
         .arguments(&[key("key", 0)]),
     write(STREAM, "xnack", -7, flags!(WRITE FAST), claim::xnack)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(NEEDS_HOME))
         .since("8.8.0")
         .complexity("O(log(N)) in the number of entries not acknowledged, for each id")
         .summary("Gives entries back to their group, so that others can claim them at once.")
@@ -207,6 +217,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     read(STREAM, "xrange", -4, flags!(READONLY), streams::xrange)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .props(props!(SHARES_LOCKS))
         .since("5.0.0")
         .complexity("O(N) in the number of entries returned")
         .summary("Returns the entries between two ids.")
@@ -233,6 +244,7 @@ pub(super) static COMMANDS: &[Command] = &[
     write(STREAM, "xreadgroup", -7, flags!(WRITE BLOCKING MOVABLEKEYS), blocking::streams::xreadgroup)
         .blocks(blocking::streams::has_block_option)
         .keys(&[read_keys(4)])
+        .props(props!(NEEDS_HOME))
         .since("5.0.0")
         .complexity("O(N) in the number of entries returned")
         .summary("Returns entries for one consumer of a group, and can wait for some.")
@@ -248,6 +260,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     read(STREAM, "xrevrange", -4, flags!(READONLY), streams::xrevrange)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .props(props!(SHARES_LOCKS))
         .since("5.0.0")
         .complexity("O(N) in the number of entries returned")
         .summary("Returns the entries between two ids, last ones first.")
@@ -272,6 +285,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .level(6)
         .blocks(subscribe::has_block_option)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .props(props!(NEEDS_HOME))
         .since("9.0.0")
         .complexity("O(N) in the number of entries looked at")
         .summary(
@@ -290,6 +304,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .note(OWN_SUBSCRIBERS),
     write(STREAM, "xtrim", -4, flags!(WRITE), streams::xtrim)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
+        .props(props!(SHARES_LOCKS))
         .since("5.0.0")
         .complexity("O(N) in the number of entries trimmed")
         .summary("Removes entries from the beginning of a stream.")
@@ -301,12 +316,14 @@ static XGROUP_SUBCOMMANDS: &[Command] = &[
     write(STREAM, "xgroup|ack", 6, flags!(WRITE FAST), subscribe::ack)
         .level(6)
         .keys(&[range(2, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(NEEDS_HOME))
         .since("9.0.0")
         .summary("Notes how far a subscriber is, if it is still where it has read from.")
         .arguments(&[key("key", 0), arg("group", "string"), arg("from", "string"), arg("to", "string")])
         .note(OWN_SUBSCRIBERS),
     write(STREAM, "xgroup|create", -5, flags!(WRITE DENYOOM), groups::create)
         .keys(&[range(2, 0, 1, key_flags!(RW INSERT))])
+        .props(props!(NEEDS_HOME))
         .since("5.0.0")
         .summary("Makes a group of consumers.")
         .arguments(&[
@@ -318,17 +335,20 @@ static XGROUP_SUBCOMMANDS: &[Command] = &[
         ]),
     write(STREAM, "xgroup|createconsumer", 5, flags!(WRITE DENYOOM), groups::create_consumer)
         .keys(&[range(2, 0, 1, key_flags!(RW INSERT))])
+        .props(props!(NEEDS_HOME))
         .since("6.2.0")
         .summary("Makes a consumer in a group.")
         .arguments(&[key("key", 0), arg("group", "string"), arg("consumer", "string")]),
     write(STREAM, "xgroup|delconsumer", 5, flags!(WRITE), groups::delete_consumer)
         .keys(&[range(2, 0, 1, key_flags!(RW DELETE))])
+        .props(props!(NEEDS_HOME))
         .since("5.0.0")
         .complexity("O(N) in the number of entries it has not acknowledged")
         .summary("Removes a consumer from a group.")
         .arguments(&[key("key", 0), arg("group", "string"), arg("consumer", "string")]),
     write(STREAM, "xgroup|destroy", 4, flags!(WRITE), groups::destroy)
         .keys(&[range(2, 0, 1, key_flags!(RW DELETE))])
+        .props(props!(NEEDS_HOME))
         .since("5.0.0")
         .complexity("O(N) in the number of entries not acknowledged")
         .summary("Removes a group of consumers.")
@@ -338,6 +358,7 @@ static XGROUP_SUBCOMMANDS: &[Command] = &[
         .summary("Lists the subcommands."),
     write(STREAM, "xgroup|setid", -5, flags!(WRITE), groups::set_id)
         .keys(&[range(2, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(NEEDS_HOME))
         .since("5.0.0")
         .summary("Sets up to where entries count as delivered to a group.")
         .arguments(&[

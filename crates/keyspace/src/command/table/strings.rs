@@ -2,13 +2,15 @@
 
 use super::member_ttl::{EXISTENCE, TIME_OR_KEEP};
 use super::*;
+use crate::command::spec::variable_flags;
 use crate::command::{blocking, cache_leases, strings};
 
-const STRING: Family = Family::new(Group::String, categories!(STRING));
+const STRING: Family = Family::new(Group::String, categories!(STRING), props!(OWN_KEYS_ONLY));
 
 pub(super) static COMMANDS: &[Command] = &[
     write(STRING, "append", 3, flags!(WRITE DENYOOM FAST), strings::append)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+        .props(props!(STORES_MUCH))
         .since("2.0.0")
         .complexity("O(N) in the number of bytes added")
         .summary("Adds bytes to the end of a string.")
@@ -40,6 +42,7 @@ pub(super) static COMMANDS: &[Command] = &[
     write(STRING, "delex", -2, flags!(WRITE FAST), strings::delex)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE VARIABLE_FLAGS))])
+        .key_flags_by(variable_flags::delex)
         .since("8.4.0")
         .complexity("O(1); O(N) in the length of the string for a digest")
         .summary("Removes a key if the string it holds is, or is not, the one given.")
@@ -78,11 +81,13 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0)]),
     write(STRING, "getdel", 2, flags!(WRITE FAST), strings::getdel)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
+        .props(props!(READS_DATA))
         .since("6.2.0")
         .summary("Returns the string a key holds and removes the key.")
         .arguments(&[key("key", 0)]),
     write(STRING, "getex", -2, flags!(WRITE FAST), strings::getex)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .props(props!(READS_DATA))
         .since("6.2.0")
         .summary("Returns the string a key holds and changes its expiry.")
         .arguments(&[
@@ -104,6 +109,8 @@ pub(super) static COMMANDS: &[Command] = &[
         .blocks(blocking::has_block_option)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .categories(categories!(STRING LOCK))
+        .props(props!(NEEDS_OWNER LEASE ISSUES_TOKEN READS_DATA))
+        .old_key_flags(key_flags!(RW ACCESS))
         .since("9.0.0")
         .summary("Returns a string, and if it is missing or old a token to one caller, who fills it.")
         .arguments(&[
@@ -121,6 +128,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0), arg("start", "integer"), arg("end", "integer")]),
     write(STRING, "getset", 3, flags!(WRITE DENYOOM FAST), strings::getset)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .props(props!(READS_DATA))
         .summary("Returns the string a key holds and sets another.")
         .arguments(&[key("key", 0), arg("value", "string")]),
     write(STRING, "incr", 2, flags!(WRITE DENYOOM FAST), strings::incr)
@@ -167,6 +175,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .note("From Redis 8.8."),
     read(STRING, "lcs", -3, flags!(READONLY), strings::lcs)
         .keys(&[range(1, 1, 1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY))
         .since("7.0.0")
         .complexity("O(N*M) in the lengths of the strings")
         .summary("Finds the longest common subsequence of two strings.")
@@ -223,6 +232,8 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0), arg("milliseconds", "integer"), arg("value", "string")]),
     write(STRING, "set", -3, flags!(WRITE DENYOOM), strings::set)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE VARIABLE_FLAGS))])
+        .props(props!(FILLS_LEASE))
+        .key_flags_by(variable_flags::set)
         .summary("Gives a key a string value, with conditions and an expiry if wanted.")
         .arguments(&[
             key("key", 0),
@@ -256,6 +267,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0), arg("value", "string")]),
     write(STRING, "setrange", 4, flags!(WRITE DENYOOM), strings::setrange)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(HEAVY STORES_MUCH))
         .since("2.2.0")
         .complexity("O(N) in the length of the string")
         .summary("Overwrites a part of a string.")

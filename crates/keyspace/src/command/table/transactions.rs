@@ -3,12 +3,13 @@
 use super::*;
 use crate::command::idempotent_retries;
 
-const TRANSACTIONS: Family = Family::new(Group::Transactions, categories!(TRANSACTION));
+const TRANSACTIONS: Family = Family::new(Group::Transactions, categories!(TRANSACTION), props!());
 
 pub(super) static COMMANDS: &[Command] = &[
     write(TRANSACTIONS, "once", -1, flags!(WRITE NOSCRIPT BLOCKING MOVABLEKEYS), idempotent_retries::once)
         .level(6)
         .blocks(idempotent_retries::inner_may_block)
+        .props(props!(NEEDS_OWNER))
         .since("9.0.0")
         .complexity("That of the command")
         .summary("Carries a command out once, however often it is sent; alone it begins a session.")
@@ -26,6 +27,7 @@ pub(super) static COMMANDS: &[Command] = &[
     write(TRANSACTIONS, "oncerestore", 5, flags!(WRITE DENYOOM), idempotent_retries::restore_request)
         .level(8)
         .categories(categories!(TRANSACTION DANGEROUS))
+        .props(props!(STORES_MUCH))
         .since("9.0.0")
         .summary("Records a ONCE request of a lost timeline, and reports whether it is new.")
         .arguments(&[

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use quorate_data::value::Value;
 
-use crate::command::Command;
 use crate::command::admission::{audit_line, is_audited};
 use crate::command::meter::{CallContext, FinishedCommand, Meter};
 use crate::command::permissions::Denial;
 use crate::command::routing::resolve_any;
+use crate::command::{Command, Props};
 use crate::state::keyspace::Keyspace;
 use crate::state::reports::{Calls, Report, Reports};
 use crate::state::users::Name;
@@ -22,37 +22,6 @@ const BYTES_PER_STEP: u64 = 16;
 const AUDIT_LINE_BYTES_MAX: usize = 64 << 10;
 /// The most bytes of a key in a report.
 const TEXT_BYTES_MAX: usize = 1024;
-
-/// Commands whose work grows with the size of their keys, whatever the size of their arguments and of their reply.
-pub(crate) const HEAVY: [&str; 27] = [
-    "bitcount",
-    "bitop",
-    "copy",
-    "georadius",
-    "georadiusbymember",
-    "geosearchstore",
-    "lcs",
-    "linsert",
-    "lpos",
-    "lrem",
-    "pfmerge",
-    "sdiff",
-    "sdiffstore",
-    "setrange",
-    "sinter",
-    "sintercard",
-    "sinterstore",
-    "sort",
-    "sort_ro",
-    "sunion",
-    "sunionstore",
-    "zdiff",
-    "zdiffstore",
-    "zinter",
-    "zintercard",
-    "zinterstore",
-    "zunionstore",
-];
 
 /// The meter of one job. It records the same on every replica.
 #[derive(Default)]
@@ -122,9 +91,9 @@ impl Meter for JobMeter {
     fn called(&self, db: usize, command: &'static Command, args: &[&[u8]]) {
         let note =
             |key: Option<&[u8]>| *self.uses.borrow_mut().entry((db, key.map(Box::from))).or_default() += 1;
-        if command.name == "keys" {
+        if command.props.contains(Props::HEAVY | Props::ALL_KEYS) {
             note(None);
-        } else if HEAVY.contains(&command.name) {
+        } else if command.has(Props::HEAVY) {
             command.key_positions(args).unwrap_or_default().iter().for_each(|at| note(Some(args[*at])));
         }
     }

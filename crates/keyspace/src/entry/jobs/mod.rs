@@ -9,7 +9,7 @@
 //! | `remote` | due jobs that need a cross-shard transaction |
 
 mod call;
-pub(crate) mod meter;
+mod meter;
 mod owners;
 mod remote;
 mod schedule;

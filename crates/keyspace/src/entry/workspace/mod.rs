@@ -29,6 +29,7 @@ use super::lock_conflict::{is_internal, lines};
 use crate::command::participant::put_step;
 use crate::command::reply::Reply;
 use crate::command::routing::script_of;
+use crate::command::{Props, has_props};
 use crate::state::access_set::{AccessSet, AllKeys};
 use crate::state::blocked_clients::{BlockedId, BlockedOn};
 use crate::state::cache_leases::CacheLeases;
@@ -412,7 +413,7 @@ impl Keyspace {
     /// Whether an element involves scripts that this shard may lack. Only shard 0 has all scripts.
     #[must_use]
     pub fn lacks_scripts(&self, element: &Element<'_>) -> bool {
-        let asks = |args: &[&[u8]]| args[0].eq_ignore_ascii_case(b"script") || args[0] == b"\0call";
+        let asks = |args: &[&[u8]]| has_props(args[0], Props::SCRIPT_CACHE) || args[0] == b"\0call";
         self.lacking_scripts(element).next().is_some()
             || lines(element).any(asks)
             || self.is_metadata_only() && Needs::of(std::slice::from_ref(element)).has_scripts

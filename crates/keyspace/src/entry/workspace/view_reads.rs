@@ -29,7 +29,7 @@ impl Workspace {
         }
         if let Element::Command { db, args, .. } = element
             && let Ok(command) = resolve(args)
-            && let Some(handler) = databases::view_handler(command.name)
+            && let Some(handler) = databases::view_handler(command)
         {
             let logs =
                 Vec::from_iter(view_databases.iter().filter(|(number, _)| number == db).map(|(_, log)| *log));

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::command::{Props, has_props};
 use quorate_keyspace::{Keyspace, Random, ReadOutcome};
 use serde::{Deserialize, Serialize};
 use tokio::sync::oneshot;
@@ -49,7 +50,7 @@ impl ForwardedReads {
                     outcome = state.read_as_user(user, db, &args, now_ms, seed, reply);
                 })
             };
-            let is_touching = touches || args[0].eq_ignore_ascii_case(b"touch");
+            let is_touching = touches || has_props(args[0], Props::TOUCHES);
             let recorded = if is_touching { read() } else { state.without_touch(read) };
             let (Ok(reply), ReadOutcome::Done) = (recorded, outcome) else { break };
             (lines, room) = (rest, room - reply.len());

@@ -4,43 +4,45 @@ use quorate_data::level::Behaviour;
 
 use crate::command::{Command, KeyFlags};
 
+const CONDITIONS: &[&str] = &["ifeq", "ifne", "ifdeq", "ifdne"];
 const READS: KeyFlags = KeyFlags::RO.union(KeyFlags::ACCESS);
 const UPDATES: KeyFlags = KeyFlags::RW.union(KeyFlags::UPDATE);
 const READS_AND_UPDATES: KeyFlags = UPDATES.union(KeyFlags::ACCESS);
 
 /// The flags of key specification `index` of a command. The table has those of the newest cluster version.
 pub(crate) fn declared_flags(command: &Command, index: usize, level: &Behaviour) -> KeyFlags {
-    let newest = command.keys[index].flags;
-    if level.follows_redis_8_8 {
-        return newest;
-    }
-    match (command.name, index) {
-        ("getlease", 0) => KeyFlags::RW.union(KeyFlags::ACCESS),
-        ("sinterstore", 0) => UPDATES,
-        ("smismember", 0) => KeyFlags::RO,
-        ("xackdel", 0) => KeyFlags::RW.union(KeyFlags::DELETE),
-        _ => newest,
-    }
+    command
+        .old_key_flags
+        .filter(|_| index == 0 && !level.follows_redis_8_8)
+        .unwrap_or(command.keys[index].flags)
 }
 
 /// The key flags of a command whose arguments decide them; `None` for all other commands.
 pub(crate) fn flags_by_arguments(command: &Command, args: &[&[u8]], level: &Behaviour) -> Option<KeyFlags> {
-    const CONDITIONS: &[&str] = &["ifeq", "ifne", "ifdeq", "ifdne"];
-    let has = |from: usize, words: &[&str]| {
-        let is_one = |arg: &&[u8]| words.iter().any(|word| arg.eq_ignore_ascii_case(word.as_bytes()));
-        args.iter().skip(from).any(is_one)
-    };
-    Some(match (command.name, level.follows_redis_8_8) {
-        ("set", _) if has(3, &["get"]) => READS_AND_UPDATES,
-        ("set", true) if has(3, CONDITIONS) => UPDATES,
-        ("set", _) => KeyFlags::OW.union(KeyFlags::UPDATE),
-        ("delex", true) if has(2, CONDITIONS) => KeyFlags::RW.union(KeyFlags::DELETE),
-        ("delex", true) => KeyFlags::RM.union(KeyFlags::DELETE),
-        ("bitfield", true) if !only_reads_fields(args) => READS_AND_UPDATES,
-        ("bitfield", false) if has(2, &["set", "incrby"]) => READS_AND_UPDATES,
-        ("bitfield", _) => READS,
-        _ => return None,
+    command.key_flags_by?(args, level)
+}
+
+fn has(args: &[&[u8]], from: usize, words: &[&str]) -> bool {
+    args.iter().skip(from).any(|arg| words.iter().any(|word| arg.eq_ignore_ascii_case(word.as_bytes())))
+}
+
+pub(crate) fn set(args: &[&[u8]], level: &Behaviour) -> Option<KeyFlags> {
+    Some(match level.follows_redis_8_8 {
+        _ if has(args, 3, &["get"]) => READS_AND_UPDATES,
+        true if has(args, 3, CONDITIONS) => UPDATES,
+        _ => KeyFlags::OW | KeyFlags::UPDATE,
     })
+}
+
+pub(crate) fn delex(args: &[&[u8]], level: &Behaviour) -> Option<KeyFlags> {
+    let access = if has(args, 2, CONDITIONS) { KeyFlags::RW } else { KeyFlags::RM };
+    level.follows_redis_8_8.then_some(access | KeyFlags::DELETE)
+}
+
+pub(crate) fn bitfield(args: &[&[u8]], level: &Behaviour) -> Option<KeyFlags> {
+    let writes =
+        if level.follows_redis_8_8 { !only_reads_fields(args) } else { has(args, 2, &["set", "incrby"]) };
+    Some(if writes { READS_AND_UPDATES } else { READS })
 }
 
 /// Whether a BITFIELD consists of complete GET and OVERFLOW operations only.

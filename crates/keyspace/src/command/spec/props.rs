@@ -1,0 +1,90 @@
+//! What the features of Quorate must know about a command. Clients see none of it.
+
+use bitflags::bitflags;
+
+bitflags! {
+    /// The properties of a command. Apply depends on many of them, so those of a released command must not change.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+    pub struct Props: u64 {
+        /// It depends only on the keys that it names, and changes nothing else. It may run speculatively, and under a shared lock.
+        const OWN_KEYS_ONLY = 1;
+        /// It may be prepared under a shared lock, although it may not run speculatively.
+        const SHARES_LOCKS = 1 << 1;
+        /// It may read or change any key.
+        const ALL_KEYS = 1 << 2;
+        /// Its options BY and GET build key names from elements.
+        const KEY_PATTERNS = 1 << 3;
+        /// It runs in shard 0, which has all scripts.
+        const FIRST_SHARD = 1 << 4;
+        /// It changes a setting or a capture, which every shard has.
+        const EVERY_SHARD = 1 << 5;
+        /// It runs in one shard, although it is a write without keys.
+        const ANY_SHARD = 1 << 6;
+        /// Its work grows with the size of its keys, whatever the size of its arguments and its reply. The job budget counts that.
+        const HEAVY = 1 << 7;
+        /// It may store more than its arguments, or move what another command has stored. `maxmemory` then applies within the entry.
+        const STORES_MUCH = 1 << 8;
+        /// It keeps state that two active-active regions could not merge.
+        const NEEDS_HOME = 1 << 9;
+        /// Only the primary region runs it.
+        const PRIMARY_REGION = 1 << 10;
+        /// It creates keys that it does not name, so its region must be a writer of all keys.
+        const CREATES_ANY_KEY = 1 << 11;
+        /// It gives the value of its first key to its second.
+        const COPIES_KEY = 1 << 12;
+        /// It stores or checks its user, or `restore --deletions` reports its user. A participant of a transaction gets the user too.
+        const NEEDS_USER = 1 << 13;
+        /// Like `NEEDS_USER`, from cluster version 7 on.
+        const NEEDS_OWNER = 1 << 14;
+        /// It can cause jobs to run, which may use any key.
+        const STARTS_JOBS = 1 << 15;
+        /// It takes, extends or releases a cache lease.
+        const LEASE = 1 << 16;
+        /// Its option IFTOKEN uses a cache lease.
+        const FILLS_LEASE = 1 << 17;
+        /// It claims a key or a job, and returns a fencing token.
+        const ISSUES_TOKEN = 1 << 18;
+        /// Its second argument is a fencing token. An invalid one aborts the transaction.
+        const CHECKS_TOKEN = 1 << 19;
+        /// It is a write that also returns a value, or stores a value in another key.
+        const READS_DATA = 1 << 20;
+        /// It changes users, settings or members, or deletes data in bulk. The audit log reports it.
+        const AUDITED = 1 << 21;
+        /// It needs `enable-debug-command`. COMMAND, the ACL and the statistics treat its subcommands as arguments, as Redis does.
+        const DEBUG = 1 << 22;
+        /// Its subcommands use the script cache.
+        const SCRIPT_CACHE = 1 << 23;
+        /// It updates the access time of its keys despite CLIENT NO-TOUCH.
+        const TOUCHES = 1 << 24;
+    }
+}
+
+/// The arguments that the audit log, MONITOR and SLOWLOG must not show.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Secrets {
+    /// None.
+    None,
+    /// All of them.
+    Arguments,
+    /// The name and the rules of a user.
+    AclRules,
+    /// From this index on, this many arguments after each of these keywords.
+    Options(usize, &'static [(&'static str, usize)]),
+    /// The values of secret parameters.
+    Parameters,
+}
+
+/// What a command returns of the keys of a database. That decides how the replies of several shards are combined.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyScan {
+    /// All that match.
+    All,
+    /// Those after a cursor.
+    Page,
+    /// Those after a cursor, also from the slots of other primaries.
+    ClusterPage,
+    /// Their number.
+    Count,
+    /// A random one.
+    Random,
+}
