@@ -116,7 +116,7 @@ pub(crate) struct State {
 impl State {
     pub(crate) fn new(node: Rc<Node>, connection: Rc<Connection>) -> Self {
         let client: Rc<dyn Client> = connection.clone();
-        let was_authenticated = connection.authenticated.get();
+        let was_authenticated = connection.auth.authenticated.get();
         let watches = Watches::new(&node, &connection);
         Self {
             node,
@@ -141,7 +141,7 @@ impl State {
 
     /// Whether the connection has authenticated since the last call.
     pub(crate) fn limits_changed(&mut self) -> bool {
-        let now = self.connection.authenticated.get();
+        let now = self.connection.auth.authenticated.get();
         std::mem::replace(&mut self.was_authenticated, now) != now
     }
 
@@ -175,7 +175,7 @@ impl State {
             return Dispatch::WhenIdle;
         }
         if self.connection.disconnect.get().is_some() {
-            if self.connection.pending.get() > 0 {
+            if !self.connection.in_flight.is_empty() {
                 return Dispatch::WhenIdle;
             }
             if self.node.decide_disconnect(&self.connection) {
@@ -184,15 +184,15 @@ impl State {
             }
         }
         if self.selects {
-            if self.connection.pending.get() > 0 {
+            if !self.connection.in_flight.is_empty() {
                 return Dispatch::WhenIdle;
             }
             self.selects = false;
             self.reset_caching();
         }
         let c = &self.connection;
-        if c.reply_mode.get() == ReplyMode::SkipNext {
-            c.reply_mode.set(ReplyMode::Skip);
+        if c.modes.reply.get() == ReplyMode::SkipNext {
+            c.modes.reply.set(ReplyMode::Skip);
         }
         self.current = None;
         let before = c.last_command.get();
@@ -234,8 +234,8 @@ impl State {
         if self.node.is_paused(|| self.may_change(command, args)) && !is_exempt_from_pause(command) {
             return Dispatch::WhenResumed;
         }
-        if self.connection.redirects.get()
-            && self.connection.snapshot.borrow().is_none()
+        if self.connection.modes.redirects.get()
+            && self.connection.modes.snapshot.borrow().is_none()
             && let Some(dispatched) = self.reroute(command, args)
         {
             return dispatched;
@@ -266,14 +266,14 @@ impl State {
         if !self.node.is_ready() {
             return self.check_while_loading(command, args);
         }
-        if c.early_login.borrow().is_some() {
+        if c.auth.early_login.borrow().is_some() {
             return Some(self.deny(&Denied::UserDeleted, command, args));
         }
-        if !c.authenticated.get() && !command.flags.contains(Flags::NO_AUTH) {
+        if !c.auth.authenticated.get() && !command.flags.contains(Flags::NO_AUTH) {
             if self.node.requires_password() {
                 return Some(self.refuse_or_abort(command, &NOAUTH));
             }
-            c.authenticated.set(true);
+            c.auth.authenticated.set(true);
         }
         if self.node.is_witness && !runs_on_witness(command, args) {
             return Some(self.refuse(&WITNESS));
@@ -298,22 +298,22 @@ impl State {
             return None;
         }
         let Some(users) = self.node.known_users() else { return Some(self.refuse(&LOADING)) };
-        if !self.connection.authenticated.get() && !users.allows_anonymous() {
+        if !self.connection.auth.authenticated.get() && !users.allows_anonymous() {
             return Some(self.refuse_or_abort(command, &NOAUTH));
         }
         if !runs_while_loading(command, args) {
             return Some(self.refuse(&LOADING));
         }
-        let checked = users.check(self.connection.user.get(), command, args);
+        let checked = users.check(self.connection.auth.user.get(), command, args);
         checked.err().map(|denied| self.deny(&denied, command, args))
     }
 
     /// Refuses a command that the current state of the connection or the cluster does not allow.
     fn check_state(&mut self, command: &'static Command, args: &[&[u8]]) -> Option<Dispatch> {
-        if self.connection.monitors.get() && command.flags.intersects(DATA) {
+        if self.connection.modes.monitors.get() && command.flags.intersects(DATA) {
             return Some(self.refuse(&MONITORS_ONLY));
         }
-        if self.connection.snapshot.borrow().is_some()
+        if self.connection.modes.snapshot.borrow().is_some()
             && let Some(error) = snapshot::refusal(command, args, self.queue.is_some())
         {
             return Some(self.refuse(&error));
@@ -338,7 +338,7 @@ impl State {
             && let Err(error) = self
                 .node
                 .replica
-                .with_keyspace(|k| k.check_origins_before_log(self.connection.user.get(), args))
+                .with_keyspace(|k| k.check_origins_before_log(self.connection.auth.user.get(), args))
         {
             return Some(self.refuse_or_abort(command, &error));
         }
@@ -352,20 +352,21 @@ impl State {
 
     /// Executes or submits a command that has passed all checks.
     fn execute(&mut self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
-        if is_compound(command) && self.connection.fills_compound_window() {
+        if is_compound(command) && self.connection.in_flight.fills_compound_window() {
             return Dispatch::WhenIdle;
         }
-        if let Some(open) = &*self.connection.snapshot.borrow()
+        if let Some(open) = &*self.connection.modes.snapshot.borrow()
             && is_snapshot_read(command, args)
         {
             return self.read_snapshot(open.clone(), command, args);
         }
-        if let Some(placement) = self.node.placement().filter(|_| self.connection.snapshot.borrow().is_none())
+        if let Some(placement) =
+            self.node.placement().filter(|_| self.connection.modes.snapshot.borrow().is_none())
             && let Some(dispatched) = self.route_in_regions(&placement, command, args)
         {
             return dispatched;
         }
-        if self.connection.redirects.get()
+        if self.connection.modes.redirects.get()
             && let Some(dispatched) = self.execute_on_primary(command, args)
         {
             return dispatched;
@@ -379,7 +380,7 @@ impl State {
                 self.reads_locally(command, args),
             )
         {
-            let is_idle = self.connection.pending.get() == 0;
+            let is_idle = self.connection.in_flight.is_empty();
             return if is_idle { Dispatch::Async(future) } else { Dispatch::WhenIdle };
         }
         match command.name {
@@ -399,10 +400,8 @@ impl State {
             Handler::Container => return self.refuse(&CommandError::wrong_arity(command.name)),
         };
         let is_logged = matches!(dispatched, Dispatch::Done | Dispatch::Large);
-        if is_logged && self.connection.lane.get() == Lane::Writes && command.may_block(args) {
-            self.connection.unblocked.set(None);
-            self.connection.waits_since.set(None);
-            self.connection.may_block.set(true);
+        if is_logged && self.connection.in_flight.lane.get() == Lane::Writes && command.may_block(args) {
+            self.connection.blocking.begin();
         }
         dispatched
     }
@@ -415,8 +414,8 @@ impl State {
         self.forwarding.region.get().is_some()
             || self.node.shards.is_multi_shard()
                 && self.gathered() == 0
-                && c.pending.get() > 0
-                && c.lane.get() == Lane::Writes
+                && !c.in_flight.is_empty()
+                && c.in_flight.lane.get() == Lane::Writes
                 && !self.replica().continues_pipeline(c.id)
     }
 
@@ -437,7 +436,8 @@ impl State {
     fn feed_monitors(&self, command: &Command, args: &[&[u8]]) {
         let monitors = &self.node.stats.monitors;
         if monitors.is_active()
-            && let Some(line) = Monitors::line(self.connection.db.get(), &self.connection.addr, command, args)
+            && let Some(line) =
+                Monitors::line(self.connection.db.get(), &self.connection.peer.addr, command, args)
         {
             monitors.feed(&line);
         }
@@ -470,7 +470,7 @@ impl State {
     }
 
     fn count_commands(&self, n: usize) {
-        let commands = &self.connection.commands;
+        let commands = &self.connection.traffic.commands;
         commands.set(commands.get() + n as u64);
     }
 
@@ -479,7 +479,7 @@ impl State {
         let mut shard = 0;
         if self.node.shards.is_multi_shard() {
             // A large write gets its own entry, so it could overtake a command that a lock has stopped.
-            if is_large && self.connection.pending.get() > 0 {
+            if is_large && !self.connection.in_flight.is_empty() {
                 return Dispatch::WhenIdle;
             }
             shard = match self.route(command, args, !is_large) {
@@ -511,7 +511,7 @@ impl State {
             ShardSet::Anywhere => Ok(0),
             spread if may_gather && self.try_gather(command, args, spread) => Err(Dispatch::Done),
             ShardSet::One(shard) => Ok(shard),
-            ShardSet::Several if self.connection.pending.get() > 0 => Err(Dispatch::WhenIdle),
+            ShardSet::Several if !self.connection.in_flight.is_empty() => Err(Dispatch::WhenIdle),
             ShardSet::Several => {
                 self.connection.begin_exclusive();
                 cross_shard::command(self.node.clone(), self.connection.clone(), command, args);
@@ -548,15 +548,15 @@ impl State {
     /// majority. So does a current or former primary of the command's slot, because cluster clients send READONLY to primaries too (R138).
     fn reads_locally(&self, command: &Command, args: &[&[u8]]) -> bool {
         let (c, node) = (&self.connection, &self.node);
-        c.readonly.get()
-            && c.pending.get() == 0
+        c.modes.readonly.get()
+            && c.in_flight.is_empty()
             && !((node.leads() || self.may_be_taken_for_primary(command, args))
                 && node.cluster.can_serve_reads())
     }
 
     fn read(&self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
         let (c, db) = (&self.connection, self.connection.db.get());
-        if c.pending.get() >= READS_PENDING_MAX {
+        if c.in_flight.len() >= READS_PENDING_MAX {
             return Dispatch::WhenFewer;
         }
         let mut shard = 0;
@@ -574,11 +574,11 @@ impl State {
                 && !is_injected(Bug::LocalReadIgnoresLock)
         };
         if self.reads_locally(command, args) && !is_locked() {
-            c.shard.set(shard);
+            c.in_flight.shard.set(shard);
             return self.read_locally(command, args);
         }
 
-        let lane = if c.pending.get() == 0 { self.lane_of_reads(shard) } else { c.lane.get() };
+        let lane = if c.in_flight.is_empty() { self.lane_of_reads(shard) } else { c.in_flight.lane.get() };
         if is_injected(Bug::TrackedAtArrival) && c.tracked.borrow().is_some() {
             self.node.tracking.register(c, command, args, 0);
         }
@@ -608,17 +608,17 @@ impl State {
             let mut is_done = true;
             let mut read = || {
                 let run = &mut |reply: &mut Reply<'_>| {
-                    k.read_local_copy(c.user.get(), c.db.get(), args, seed, reply)
+                    k.read_local_copy(c.auth.user.get(), c.db.get(), args, seed, reply)
                 };
                 if is_on_executor { c.reply(run) } else { is_done = c.try_short_reply(run) }
             };
-            match c.no_touch.get() && !args[0].eq_ignore_ascii_case(b"touch") {
+            match c.modes.no_touch.get() && !args[0].eq_ignore_ascii_case(b"touch") {
                 true => k.without_touch(read),
                 false => read(),
             }
             if is_done {
-                c.seen.set(k.index());
-                c.finish_command();
+                c.position.seen.set(k.index());
+                c.in_flight.finish_command();
             }
             is_done
         };
@@ -637,8 +637,8 @@ impl State {
                 None
             };
             if let Some(owned) = replica.with_keyspace_on_executor(look).await {
-                c.lane.set(Lane::Reads);
-                c.pending.set(1);
+                c.in_flight.lane.set(Lane::Reads);
+                c.in_flight.add(1);
                 replica.read(
                     &(c.clone() as Rc<dyn Client>),
                     c.db.get(),
@@ -660,13 +660,14 @@ impl State {
     /// Counts a command as in flight in a lane of a shard. Returns false if the commands in another lane or shard must finish first.
     fn enter(&self, lane: Lane, shard: usize) -> bool {
         let c = &self.connection;
-        if c.pending.get() > 0 && (self.gathered() > 0 || (c.lane.get(), c.shard.get()) != (lane, shard)) {
+        if !c.in_flight.is_empty()
+            && (self.gathered() > 0 || (c.in_flight.lane.get(), c.in_flight.shard.get()) != (lane, shard))
+        {
             return false;
         }
-        c.lane.set(lane);
-        c.shard.set(shard);
+        c.in_flight.route(lane, shard);
         c.begin_command();
-        c.pending.set(c.pending.get() + 1);
+        c.in_flight.add(1);
         true
     }
 
@@ -687,14 +688,14 @@ impl State {
                 None => {}
             }
         };
-        if c.pending.get() == 0 {
+        if c.in_flight.is_empty() {
             return self.node.replica.with_keyspace(|k| c.reply(&mut |reply| run(k, reply)));
         }
         if self.gathered() > 0 {
             return self.gather_reply(Box::new(run));
         }
-        let lane = c.lane.get();
-        self.enter(lane, c.shard.get());
+        let lane = c.in_flight.lane.get();
+        self.enter(lane, c.in_flight.shard.get());
         self.reply_in_lane(lane, run);
     }
 
@@ -784,7 +785,7 @@ impl State {
                 self.reply_in_order(|_, reply| reply.ok());
                 Dispatch::Done
             }
-            _ if self.connection.pending.get() > 0 => Dispatch::WhenIdle,
+            _ if !self.connection.in_flight.is_empty() => Dispatch::WhenIdle,
             _ if authenticates(command, args)
                 && self.node.is_ready()
                 && !self.node.is_witness

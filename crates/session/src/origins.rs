@@ -170,7 +170,7 @@ impl Origins {
                 Ok(answer) => reply.raw(answer),
                 Err(error) => reply.error(error),
             });
-            connection.finish_command();
+            connection.in_flight.finish_command();
         }))
     }
 }

@@ -260,7 +260,9 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
     };
     if result.is_ok() {
         tracing::info!("stopping");
-        for connection in node.clients().iter().filter(|connection| connection.blocked.get().is_none()) {
+        for connection in
+            node.clients().iter().filter(|connection| connection.blocking.blocked.get().is_none())
+        {
             connection.unblock(node.replica_of(connection), UnblockReason::Shutdown);
         }
         join_all(shards.all().iter().map(|shard| shard.release_all(UNBLOCK_TIMEOUT))).await;

@@ -14,9 +14,7 @@ use tokio::io::AsyncWriteExt;
 
 use crate::commands::log_in_by_certificate;
 use crate::connection::input::{Admission, Incoming, NO_MEMORY, RATE_CHECK_INTERVAL};
-use crate::connection::output::{
-    OUTPUT_SOFT_BYTES, ReadAhead, drain, flush, free_buffers, may_execute, wait_for_event,
-};
+use crate::connection::output::{OUTPUT_SOFT_BYTES, ReadAhead, drain, flush, may_execute, wait_for_event};
 use crate::connection::{Connection, LARGE_BYTES, READS_PENDING_MAX};
 use crate::dispatch::fast_path::Rules;
 use crate::dispatch::{Dispatch, LOADING, State};
@@ -56,7 +54,7 @@ impl Drop for Registration {
     fn drop(&mut self) {
         self.1.closing.set(true);
         self.1.unblock(self.0.replica_of(&self.1), UnblockReason::Timeout);
-        self.1.snapshot.take();
+        self.1.modes.snapshot.take();
         self.0.closed(&self.1);
     }
 }
@@ -92,7 +90,7 @@ impl Session {
         secured: Option<TlsPeer>,
     ) -> Self {
         let connection = node.open(addr, local_addr);
-        connection.is_tls.set(secured.is_some());
+        connection.peer.is_tls.set(secured.is_some());
         if let Some(name) = secured.and_then(|secured| secured.name).filter(|_| node.config.tls_logs_in()) {
             log_in_by_certificate(&node, &connection, &name);
         }
@@ -103,8 +101,8 @@ impl Session {
     /// Adapts the session to the console, which cannot follow MOVED, and gets [previews](quorate_keyspace::Reply::preview) as replies.
     #[must_use]
     pub fn for_console(self) -> Self {
-        self.state.connection.wants_previews.set(true);
-        self.state.connection.redirects.set(false);
+        self.state.connection.modes.wants_previews.set(true);
+        self.state.connection.modes.redirects.set(false);
         self
     }
 
@@ -131,7 +129,7 @@ impl Session {
         let Self { stream, decoder, state } = self;
         let connection = state.connection.clone();
         let mut window = FIRST_WINDOW;
-        let (mut streak, mut commands_seen) = (0_u32, connection.commands.get());
+        let (mut streak, mut commands_seen) = (0_u32, connection.traffic.commands.get());
         let mut postponed = None;
         let mut incoming = Incoming::new(state.node.replica.memory());
         let mut ahead = ReadAhead::new(state.node.replica.memory());
@@ -157,11 +155,11 @@ impl Session {
                         tokio::select! {
                             biased;
                             () = node.resumed() => {}
-                            () = gone.on_input_closed.notified() => {}
+                            () = gone.input.on_closed.notified() => {}
                         }
                     };
                     run_async_command(stream, decoder, &connection, Box::pin(resumed)).await?;
-                    if connection.input_closed.get() || connection.closing.get() {
+                    if connection.input.is_closed() || connection.closing.get() {
                         return drain(stream, &connection).await.map(|()| None);
                     }
                     postponed = Some(args);
@@ -184,16 +182,16 @@ impl Session {
                 drain(stream, &connection).await?;
                 return stream.shutdown().await.map(|()| None);
             }
-            if needs_input && connection.input_closed.get() {
+            if needs_input && connection.input.is_closed() {
                 // The client has closed its sending side, but may still read.
                 until_idle(stream, &connection).await?;
                 drain(stream, &connection).await?;
                 return stream.shutdown().await.map(|()| None);
             }
-            if connection.pending.get() == 0 {
-                window = connection.next_window();
+            if connection.in_flight.is_empty() {
+                window = connection.in_flight.next_window();
                 // A pipeline has been answered.
-                if std::mem::replace(&mut commands_seen, connection.commands.get()) != commands_seen {
+                if std::mem::replace(&mut commands_seen, connection.traffic.commands.get()) != commands_seen {
                     streak =
                         if std::mem::take(&mut state.has_seen_other) { 0 } else { streak.wrapping_add(1) };
                     if let Some(destination) = offload::destination(state, decoder, streak) {
@@ -203,14 +201,14 @@ impl Session {
             }
             if connection.frees_buffers.take() {
                 decoder.free_buffers();
-                free_buffers(&connection);
+                connection.output.free_buffers();
             }
-            connection.buffered.set(decoder.buffered_bytes());
+            connection.input.buffered.set(decoder.buffered_bytes());
             connection.memory.input.set(decoder.allocated_bytes());
-            connection.account_memory(connection.output_bytes());
+            connection.account_memory(connection.output.bytes());
             if needs_input
                 && decoder.announced_bytes() > LOADING_REQUEST_BYTES
-                && !connection.authenticated.get()
+                && !connection.auth.authenticated.get()
                 && !state.node.is_ready()
                 && decoder.skip()
             {
@@ -240,7 +238,7 @@ impl Session {
             if needs_input {
                 ahead.release();
             }
-            if wants_more && connection.buffered.get() >= LARGE_BYTES {
+            if wants_more && connection.input.buffered.get() >= LARGE_BYTES {
                 connection.grow_input(decoder, |decoder| _ = decoder.buffer()).await;
             }
             let large = incoming.is_large();
@@ -259,10 +257,9 @@ impl Session {
 fn received(connection: &Connection, n: Option<usize>) {
     let Some(n) = n else { return };
     if n == 0 {
-        connection.input_closed.set(true);
-        connection.on_input_closed.notify_one();
+        connection.input.close();
     }
-    connection.bytes_in.set(connection.bytes_in.get() + n as u64);
+    connection.traffic.bytes_in.update(|total| total + n as u64);
     connection.last_active.set(clock::Instant::now());
 }
 
@@ -280,7 +277,7 @@ async fn dispatch_buffered(
         let args: Vec<&[u8]> = owned.iter().map(Vec::as_slice).collect();
         let dispatched = dispatch_command(stream, state, &args, owned.iter().map(Vec::len).sum()).await?;
         match dispatched {
-            Dispatched::Done if connection.may_block.get() => return Ok(Progress::Blocked),
+            Dispatched::Done if connection.blocking.may_block.get() => return Ok(Progress::Blocked),
             Dispatched::Done => {}
             Dispatched::Paused => return Ok(Progress::Paused(owned)),
             Dispatched::Slow(work) => return Ok(Progress::Slow(work)),
@@ -291,13 +288,13 @@ async fn dispatch_buffered(
         if connection.closing.get() || connection.quit.get() {
             return Ok(Progress::Backpressure);
         }
-        if connection.output_bytes() > OUTPUT_SOFT_BYTES {
+        if connection.output.bytes() > OUTPUT_SOFT_BYTES {
             flush(stream, &connection).await?;
             if !may_execute(&connection, state.node.replica.memory()) {
                 return Ok(Progress::Backpressure);
             }
         }
-        if connection.pending.get() >= window || connection.pending_bytes.get() > PENDING_BYTES_MAX {
+        if connection.in_flight.len() >= window || connection.in_flight.bytes() > PENDING_BYTES_MAX {
             return Ok(Progress::Backpressure);
         }
         if taken >= STEP_BYTES {
@@ -333,8 +330,8 @@ async fn dispatch_buffered(
             Dispatched::Paused => return Ok(Progress::Paused(args.iter().map(|a| a.to_vec()).collect())),
             Dispatched::Slow(work) => return Ok(Progress::Slow(work)),
         }
-        if connection.pending.get() > 0 {
-            connection.pending_bytes.set(connection.pending_bytes.get() + request.wire_bytes());
+        if !connection.in_flight.is_empty() {
+            connection.in_flight.add_bytes(request.wire_bytes());
         }
         let bytes = request.wire_bytes();
         drop(args);
@@ -344,7 +341,7 @@ async fn dispatch_buffered(
             incoming.charge_queued(state.queued_bytes());
         }
         taken += bytes;
-        if connection.may_block.get() {
+        if connection.blocking.may_block.get() {
             return Ok(Progress::Blocked);
         }
         if state.is_batch_full() {
@@ -449,9 +446,9 @@ async fn run_async_command(
     connection: &Connection,
     mut work: Pin<Box<dyn Future<Output = ()>>>,
 ) -> io::Result<()> {
-    connection.is_waiting.set(true);
+    connection.blocking.is_waiting.set(true);
     let result = wait_for(stream, decoder, connection, &mut work).await;
-    connection.is_waiting.set(false);
+    connection.blocking.is_waiting.set(false);
     result
 }
 
@@ -466,7 +463,7 @@ async fn wait_for(
         if connection.closing.get() {
             return Ok(());
         }
-        let room = !connection.input_closed.get() && decoder.buffered_bytes() < READ_AHEAD_BYTES;
+        let room = !connection.input.is_closed() && decoder.buffered_bytes() < READ_AHEAD_BYTES;
         tokio::select! {
             biased;
             () = &mut *work => return Ok(()),
@@ -482,16 +479,16 @@ async fn until_replied(
     connection: &Connection,
     node: &Node,
 ) -> io::Result<()> {
-    while connection.pending.get() > 0 && !connection.closing.get() {
+    while !connection.in_flight.is_empty() && !connection.closing.get() {
         flush(stream, connection).await?;
-        if connection.input_closed.get() {
+        if connection.input.is_closed() {
             // The client may still read, so a value that it is served before the unblock is applied is not lost.
             connection.unblock(node.replica_of(connection), UnblockReason::Timeout);
         }
-        let room = !connection.input_closed.get() && decoder.buffered_bytes() < READ_AHEAD_BYTES;
+        let room = !connection.input.is_closed() && decoder.buffered_bytes() < READ_AHEAD_BYTES;
         received(connection, wait_for_event(stream, connection, room.then_some(&mut *decoder)).await?);
     }
-    connection.may_block.set(false);
+    connection.blocking.may_block.set(false);
     Ok(())
 }
 
@@ -515,7 +512,7 @@ async fn until_idle(stream: &mut Stream, connection: &Connection) -> io::Result<
 
 /// Waits until at most `most` commands are in flight, writing replies meanwhile.
 async fn until_pending(stream: &mut Stream, connection: &Connection, most: usize) -> io::Result<()> {
-    while connection.pending.get() > most && !connection.closing.get() {
+    while connection.in_flight.len() > most && !connection.closing.get() {
         flush(stream, connection).await?;
         wait_for_event(stream, connection, None).await?;
     }

@@ -81,7 +81,7 @@ fn audit_client(connection: &Connection, metered: &FinishedCommand<'_>) {
         return;
     }
     let (line, outcome) = audit_line(metered.command, metered.args, metered.error, is_redacted);
-    audit(&connection.user_name.borrow(), &connection.client_addr(), &line, &outcome);
+    audit(&connection.auth.user_name.borrow(), &connection.client_addr(), &line, &outcome);
 }
 
 /// The command statistics of a node, shared with its connections.
@@ -234,7 +234,7 @@ impl Stats {
     pub(crate) fn inner_error(&self, connection: &Connection, place: CallContext, error: &[u8]) {
         if self.counts_as_new(error) {
             self.errors.borrow_mut().count(error);
-            connection.errors.set(connection.errors.get() + 1);
+            connection.traffic.errors.update(|total| total + 1);
         }
         if place == CallContext::Script {
             *self.script_error.borrow_mut() = Some(error.to_vec());
@@ -297,8 +297,8 @@ fn log_command(
         at: clock::wall_ms() / 1000,
         amount,
         args: slow_log::truncate_args(&redacted_args(metered.command, metered.args)),
-        addr: connection.addr.clone(),
-        name: connection.name.borrow().clone(),
+        addr: connection.peer.addr.clone(),
+        name: connection.peer.name.borrow().clone(),
     };
     log.borrow_mut().add(entry, len_max);
 }

@@ -88,7 +88,7 @@ fn hashed(args: &[&[u8]]) -> Vec<Vec<u8>> {
 }
 
 pub(super) fn whoami(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
-    let name = Name::clone(&cx.connection.user_name.borrow());
+    let name = Name::clone(&cx.connection.auth.user_name.borrow());
     reply.bulk(&name);
     Ok(())
 }

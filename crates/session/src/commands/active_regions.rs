@@ -222,8 +222,11 @@ pub(super) async fn conflicts(
     if !rest.is_empty() {
         return Err(CommandError::SYNTAX);
     }
-    let (users, user, get) =
-        (node.access.users(), connection.user.get(), lookup(b"get").expect("GET is in the command table"));
+    let (users, user, get) = (
+        node.access.users(),
+        connection.auth.user.get(),
+        lookup(b"get").expect("GET is in the command table"),
+    );
     let list = move |k: &Keyspace| {
         let glob = Glob::new(&pattern);
         k.conflicts(from, most as usize, |key| {

@@ -64,7 +64,7 @@ async fn synced_replicas(node: &Node, connection: &Connection, wanted: i64, limi
 
 /// Whether the client has disconnected or was unblocked.
 fn is_cancelled(connection: &Connection) -> bool {
-    connection.closing.get() || connection.input_closed.get() || connection.unblocked.get().is_some()
+    connection.closing.get() || connection.input.is_closed() || connection.blocking.unblocked.get().is_some()
 }
 
 /// Marks a connection as waiting for replicas until it is dropped.
@@ -72,14 +72,14 @@ struct WaitGuard<'a>(&'a Connection);
 
 impl<'a> WaitGuard<'a> {
     fn begin(connection: &'a Connection) -> Self {
-        connection.unblocked.set(None);
-        connection.awaits_replicas.set(true);
+        connection.blocking.unblocked.set(None);
+        connection.blocking.awaits_replicas.set(true);
         Self(connection)
     }
 
     /// The error that CLIENT UNBLOCK has requested in place of the reply, if any.
     fn error(&self) -> CommandResult {
-        match self.0.unblocked.get() {
+        match self.0.blocking.unblocked.get() {
             Some(UnblockReason::Error) if self.0.disconnect.get().is_some() => {
                 Err(CommandError::fixed("UNBLOCKED the writes are not confirmed: this node has no quorum"))
             }
@@ -93,14 +93,14 @@ impl<'a> WaitGuard<'a> {
 
 impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
-        self.0.awaits_replicas.set(false);
+        self.0.blocking.awaits_replicas.set(false);
     }
 }
 
 /// Closes the connection without a reply, as Redis does, if the client has closed its sending side and would have to wait. Returns whether
 /// it did.
 fn close_if_abandoned(connection: &Connection, wanted: i64, have: i64) -> bool {
-    let ends = have < wanted && connection.input_closed.get();
+    let ends = have < wanted && connection.input.is_closed();
     if ends {
         connection.quit.set(true);
     }
@@ -146,14 +146,14 @@ pub(super) async fn wait(node: Rc<Node>, connection: Rc<Connection>, args: Vec<V
 
 async fn is_stored_by_standby(node: &Node, connection: &Connection) -> bool {
     // A connection without writes may replace a broken one, so it waits for everything that is committed.
-    if connection.has_unindexed_write.get() || connection.written.get() == 0 {
+    if connection.position.has_unindexed_write.get() || connection.position.written.get() == 0 {
         if quorate_txn::read_barrier(&node.gateway, 0..1).await.is_err() {
             return false;
         }
-        connection.written.set(node.replica.with_keyspace(|k| k.index()));
-        connection.has_unindexed_write.set(false);
+        connection.position.written.set(node.replica.with_keyspace(|k| k.index()));
+        connection.position.has_unindexed_write.set(false);
     }
-    node.cluster.is_stored_by_standby(connection.written.get()).await
+    node.cluster.is_stored_by_standby(connection.position.written.get()).await
 }
 
 /// `WAIT numregions timeout` of QUORATE REGION: replies with the number of other regions that have the connection's last write.
@@ -215,7 +215,7 @@ fn replicas_now(cx: &Cx<'_>) -> i64 {
         return 0;
     }
     let view = cx.view();
-    let (me, index) = (cx.node.cluster.node_id(), cx.connection.written.get());
+    let (me, index) = (cx.node.cluster.node_id(), cx.connection.position.written.get());
     let others = view.matched.iter().filter(|(id, _)| view.is_leader && **id != me);
     others.filter(|(_, matched)| **matched >= index).count() as i64
 }

@@ -43,8 +43,9 @@ pub(crate) async fn execute(
         if let Err(error) = wait_for_shards(&node, count).await {
             break error;
         }
-        let own =
-            (connection.redirects.get() && depends_on_primary(command)).then(|| OwnKeys::of(&node)).flatten();
+        let own = (connection.modes.redirects.get() && depends_on_primary(command))
+            .then(|| OwnKeys::of(&node))
+            .flatten();
         let remote = query_remote_shards(&node, &connection, command, &args, now_ms, own.as_ref()).await;
         let (at, client, args) = (node.clone(), connection.clone(), args.clone());
         let Err(late) = node
@@ -69,7 +70,7 @@ pub(crate) async fn execute(
         // These entries have advanced each log to its leader's time (R2).
         now_ms = 0;
     };
-    connection.write_reply(connection.written.get(), &mut |reply| reply.error(&error));
+    connection.write_reply(connection.position.written.get(), &mut |reply| reply.error(&error));
 }
 
 /// Passes a read barrier on all shards and waits for their current locks to be released: those transactions may have committed and been
@@ -159,7 +160,7 @@ fn try_reply(
     }
     let error = answers.iter().find_map(Value::as_error).map(|text| CommandError::new(text.to_owned()));
     let mut reply_bytes = 0;
-    connection.write_reply(connection.written.get(), &mut |reply| {
+    connection.write_reply(connection.position.written.get(), &mut |reply| {
         match (&error, command.name) {
             (Some(error), _) => reply.error(error),
             (None, "dbsize") => reply.int(answers.iter().filter_map(Value::as_int).sum()),

@@ -10,7 +10,7 @@ use sha2::{Digest, Sha256};
 
 use super::{CommandResult, Cx, check_name};
 use crate::acl::Context;
-use crate::connection::{Connection, ReplyMode};
+use crate::connection::Connection;
 use crate::dispatch::{LOADING, State};
 use crate::node::Node;
 
@@ -46,9 +46,9 @@ fn authenticate(cx: &Cx<'_>, word: &[u8], name: &[u8], password: &[u8]) -> Comma
     let c = cx.connection;
     match verify_credentials(&users, name, &hash) {
         Some(user) => {
-            c.log_in(user.number(), user.name());
+            c.auth.log_in(user.number(), user.name());
             if !cx.node.is_ready() {
-                *c.early_login.borrow_mut() = Some((name.to_vec(), hash));
+                *c.auth.early_login.borrow_mut() = Some((name.to_vec(), hash));
             }
             Ok(())
         }
@@ -78,7 +78,7 @@ pub(crate) fn log_in_by_certificate(node: &Node, connection: &Connection, name: 
         return;
     }
     if let Some(user) = node.access.users().get(name.as_bytes()).filter(|user| user.is_enabled()) {
-        connection.log_in(user.number(), user.name());
+        connection.auth.log_in(user.number(), user.name());
     }
 }
 
@@ -87,9 +87,9 @@ pub(crate) fn log_in_by_certificate(node: &Node, connection: &Connection, name: 
 pub(crate) fn revalidate_logins(node: &Node) {
     let users = node.access.users();
     for connection in node.clients() {
-        let Some((name, hash)) = connection.early_login.borrow().clone() else { continue };
+        let Some((name, hash)) = connection.auth.early_login.borrow().clone() else { continue };
         match verify_credentials(&users, &name, &hash) {
-            Some(user) => connection.log_in(user.number(), user.name()),
+            Some(user) => connection.auth.log_in(user.number(), user.name()),
             None => connection.close(),
         }
     }
@@ -129,7 +129,7 @@ pub(super) fn hello(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comma
     if let Some((user, password)) = credentials {
         authenticate(cx, args[0], user, password)?;
     }
-    if !cx.connection.authenticated.get() && !known_users(cx)?.allows_anonymous() {
+    if !cx.connection.auth.authenticated.get() && !known_users(cx)?.allows_anonymous() {
         return Err(CommandError::fixed(
             "NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH \
              <user> <pass> option can be used to authenticate the client and select the RESP protocol version at the \
@@ -137,7 +137,7 @@ pub(super) fn hello(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comma
         ));
     }
     if let Some(name) = name {
-        name.clone_into(&mut cx.connection.name.borrow_mut());
+        name.clone_into(&mut cx.connection.peer.name.borrow_mut());
     }
     if let Some(protocol) = protocol {
         cx.connection.protocol.set(protocol);
@@ -176,15 +176,9 @@ pub(super) fn quit(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
 pub(crate) fn reset(state: &State) {
     let c = &state.connection;
     c.protocol.set(Protocol::Resp2);
-    c.reply_mode.set(ReplyMode::On);
     c.db.set(0);
-    state.node.set_readonly(c, false);
-    c.redirects.set(state.node.redirects_by_default() && !c.is_proxied.get());
-    c.no_evict.set(false);
-    c.no_touch.set(false);
-    c.notices.take();
-    c.snapshot.take();
-    c.name.borrow_mut().clear();
-    c.log_out(state.node.is_passwordless());
+    c.modes.reset(state.node.redirects_by_default() && !c.peer.is_proxied.get());
+    c.peer.name.borrow_mut().clear();
+    c.auth.log_out(state.node.is_passwordless());
     c.reply(&mut |reply| reply.simple("RESET"));
 }

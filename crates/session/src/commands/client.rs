@@ -40,7 +40,7 @@ pub(super) fn list(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comman
 /// `CLIENT CAPA capability ...`. Unknown capabilities are ignored. `redirect` is only recorded, because every node accepts every command.
 pub(super) fn capa(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     if args[2..].iter().any(|name| name.eq_ignore_ascii_case(b"redirect")) {
-        cx.connection.has_redirect_capability.set(true);
+        cx.connection.peer.has_redirect_capability.set(true);
     }
     reply.ok();
     Ok(())
@@ -48,13 +48,13 @@ pub(super) fn capa(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comman
 
 pub(super) fn setname(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     check_name(args[2], "Client names")?;
-    args[2].clone_into(&mut cx.connection.name.borrow_mut());
+    args[2].clone_into(&mut cx.connection.peer.name.borrow_mut());
     reply.ok();
     Ok(())
 }
 
 pub(super) fn getname(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
-    let name = cx.connection.name.borrow();
+    let name = cx.connection.peer.name.borrow();
     if name.is_empty() {
         reply.null()
     } else {
@@ -66,10 +66,10 @@ pub(super) fn getname(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
 pub(super) fn setinfo(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let option = text(args[2]).to_ascii_lowercase();
     let field = match option.as_str() {
-        "lib-name" => &cx.connection.lib_name,
-        "lib-ver" => &cx.connection.lib_ver,
+        "lib-name" => &cx.connection.peer.lib_name,
+        "lib-ver" => &cx.connection.peer.lib_ver,
         "traceparent" => {
-            cx.connection.trace.set(trace_parent(args[3])?);
+            cx.connection.modes.trace.set(trace_parent(args[3])?);
             reply.ok();
             return Ok(());
         }
@@ -109,7 +109,7 @@ fn trace_parent(text: &[u8]) -> Result<Option<TraceParent>, CommandError> {
 pub(super) fn kill(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let me = cx.connection;
     if let [_, _, addr] = args {
-        let found = cx.node.clients().into_iter().find(|c| c.addr.as_bytes() == *addr);
+        let found = cx.node.clients().into_iter().find(|c| c.peer.addr.as_bytes() == *addr);
         let c = found.ok_or(CommandError::fixed("ERR No such client"))?;
         close_client(&c, me);
         reply.ok();
@@ -136,13 +136,13 @@ fn on_off(arg: &[u8]) -> Result<bool, CommandError> {
 }
 
 pub(crate) fn no_evict(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
-    cx.connection.no_evict.set(on_off(args[2])?);
+    cx.connection.modes.no_evict.set(on_off(args[2])?);
     reply.ok();
     Ok(())
 }
 
 pub(crate) fn no_touch(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
-    cx.connection.no_touch.set(on_off(args[2])?);
+    cx.connection.modes.no_touch.set(on_off(args[2])?);
     reply.ok();
     Ok(())
 }
@@ -150,12 +150,12 @@ pub(crate) fn no_touch(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Co
 pub(super) fn reply_mode(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     match text(args[2]).to_ascii_lowercase().as_str() {
         "on" => {
-            cx.connection.reply_mode.set(ReplyMode::On);
+            cx.connection.modes.reply.set(ReplyMode::On);
             reply.ok();
         }
-        "off" => cx.connection.reply_mode.set(ReplyMode::Off),
-        "skip" if cx.connection.reply_mode.get() != ReplyMode::Off => {
-            cx.connection.reply_mode.set(ReplyMode::SkipNext);
+        "off" => cx.connection.modes.reply.set(ReplyMode::Off),
+        "skip" if cx.connection.modes.reply.get() != ReplyMode::Off => {
+            cx.connection.modes.reply.set(ReplyMode::SkipNext);
         }
         "skip" => {}
         _ => return Err(CommandError::SYNTAX),
@@ -199,14 +199,10 @@ pub(super) fn unblock(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Com
 /// Unblocks a client. Returns whether it was blocked.
 fn unblock_client(cx: &Cx<'_>, c: &Connection, release: UnblockReason) -> bool {
     // CLIENT LIST shows a blocking command as soon as it is submitted to the log, so it must be possible to unblock it then.
-    if c.may_block.get() {
+    if c.blocking.may_block.get() {
         return c.unblock(cx.node.replica_of(c), release);
     }
-    let waits = c.awaits_replicas.get() && c.unblocked.get().is_none();
-    if waits {
-        c.unblocked.set(Some(release));
-    }
-    waits
+    c.blocking.unblock_replica_wait(release)
 }
 
 pub(super) fn unpause(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {

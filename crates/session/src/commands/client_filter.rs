@@ -71,15 +71,15 @@ fn test_of<'a>(cx: &Cx<'_>, option: &str, value: &'a [u8]) -> Result<Test<'a>, C
     // An empty value stands for a field that is not set, and matches nothing.
     let is = move |field: &[u8]| !field.is_empty() && field == value;
     Ok(match option {
-        "addr" => Box::new(move |c| is(c.addr.as_bytes())),
-        "laddr" => Box::new(move |c| is(c.local_addr.as_bytes())),
-        "ip" => Box::new(move |c| c.tcp_addr().is_some_and(|addr| is(addr.ip().to_string().as_bytes()))),
-        "name" => Box::new(move |c| is(&c.name.borrow())),
-        "lib-name" => Box::new(move |c| is(&c.lib_name.borrow())),
-        "lib-ver" => Box::new(move |c| is(&c.lib_ver.borrow())),
+        "addr" => Box::new(move |c| is(c.peer.addr.as_bytes())),
+        "laddr" => Box::new(move |c| is(c.peer.local_addr.as_bytes())),
+        "ip" => Box::new(move |c| c.peer.tcp_addr().is_some_and(|addr| is(addr.ip().to_string().as_bytes()))),
+        "name" => Box::new(move |c| is(&c.peer.name.borrow())),
+        "lib-name" => Box::new(move |c| is(&c.peer.lib_name.borrow())),
+        "lib-ver" => Box::new(move |c| is(&c.peer.lib_ver.borrow())),
         "user" => {
             let user = cx.node.access.users().get(value).ok_or_else(|| no_such_user(value))?.number();
-            Box::new(move |c| c.user.get() == user)
+            Box::new(move |c| c.auth.user.get() == user)
         }
         "type" => match text(value).to_ascii_lowercase().as_str() {
             "normal" => Box::new(|c| c.subscriptions.borrow().is_empty()),
@@ -110,7 +110,7 @@ fn test_of<'a>(cx: &Cx<'_>, option: &str, value: &'a [u8]) -> Result<Test<'a>, C
         }
         "capa" => {
             let wanted = parse_letters(option, value, b"r")?;
-            Box::new(move |c| wanted.is_empty() || c.has_redirect_capability.get())
+            Box::new(move |c| wanted.is_empty() || c.peer.has_redirect_capability.get())
         }
         _ => return Err(CommandError::SYNTAX),
     })

@@ -34,17 +34,17 @@ struct Listing {
 
 impl Listing {
     fn of(cx: &Cx<'_>) -> Self {
-        let topology = cx.node.topology(cx.connection.is_tls.get());
+        let topology = cx.node.topology(cx.connection.peer.is_tls.get());
         cx.node.note_stand_in(&topology.stand_in);
         let (mut view, mut groups) = (
             topology.view.clone(),
-            if cx.connection.redirects.get() { topology.groups() } else { topology.shards },
+            if cx.connection.modes.redirects.get() { topology.groups() } else { topology.shards },
         );
         groups.retain(|group| !group.slots.is_empty());
         cx.node.note_cluster_client(cx.connection);
         let standby = cx.node.standby_of_client(cx.connection);
         // With redirects, a node is the replica of one primary.
-        let listed_in = if cx.connection.redirects.get() { 1 } else { groups.len() };
+        let listed_in = if cx.connection.modes.redirects.get() { 1 } else { groups.len() };
         groups.iter_mut().take(listed_in).for_each(|group| group.view.members.extend(standby.clone()));
         view.members.extend(standby);
         view.leader = groups.first().and_then(|group| group.view.leader);

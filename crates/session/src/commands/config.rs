@@ -43,8 +43,8 @@ pub(crate) async fn set(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Ve
         Err(error) => return connection.reply(&mut |r| r.error(&error)),
     };
     let line: Vec<&[u8]> = line.iter().map(Vec::as_slice).collect();
-    let answer = node.replica.write_internal_by(connection.user.get(), &line).await;
-    connection.written.set(node.replica.with_keyspace(|k| k.index()));
+    let answer = node.replica.write_internal_by(connection.auth.user.get(), &line).await;
+    connection.position.written.set(node.replica.with_keyspace(|k| k.index()));
     connection.reply(&mut |r| r.raw(&answer));
 }
 

@@ -15,7 +15,7 @@ pub(crate) fn is_allowed(node: &Node, connection: &Connection) -> bool {
     match node.config.enable_debug_command() {
         DebugAccess::No => false,
         DebugAccess::Yes => true,
-        DebugAccess::Local => connection.is_local(),
+        DebugAccess::Local => connection.peer.is_local(),
     }
 }
 

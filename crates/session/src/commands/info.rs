@@ -108,7 +108,8 @@ fn server(cx: &Cx<'_>, out: &mut String) {
 
 fn clients(cx: &Cx<'_>, out: &mut String) {
     let clients = cx.node.clients();
-    let has_timeout = |c: &&Rc<Connection>| c.blocked.get().is_some_and(|blocked| blocked.has_timeout);
+    let has_timeout =
+        |c: &&Rc<Connection>| c.blocking.blocked.get().is_some_and(|blocked| blocked.has_timeout);
     let in_timeout_table = clients.iter().filter(has_timeout).count();
     // These counts are cluster-wide, because blocked clients are replicated state.
     let waited_for =
@@ -118,9 +119,9 @@ fn clients(cx: &Cx<'_>, out: &mut String) {
         "connected_clients": clients.len(),
         "cluster_connections": 0,
         "maxclients": cx.node.clients_max(),
-        "client_recent_max_input_buffer": clients.iter().map(|c| c.buffered.get()).max().unwrap_or(0),
-        "client_recent_max_output_buffer": clients.iter().map(|c| c.output_bytes()).max().unwrap_or(0),
-        "blocked_clients": clients.iter().filter(|c| c.is_blocked()).count(),
+        "client_recent_max_input_buffer": clients.iter().map(|c| c.input.buffered.get()).max().unwrap_or(0),
+        "client_recent_max_output_buffer": clients.iter().map(|c| c.output.bytes()).max().unwrap_or(0),
+        "blocked_clients": clients.iter().filter(|c| c.blocking.is_blocked()).count(),
         "tracking_clients": cx.node.tracking.counts().clients,
         "clients_in_timeout_table": in_timeout_table,
         "total_blocking_keys": keys,

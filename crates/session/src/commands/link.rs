@@ -72,7 +72,7 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
         }
         [b"FOR", addr, previews] => {
             connection.link.borrow_mut().client_addr = Some(String::from_utf8_lossy(addr).into_owned());
-            connection.wants_previews.set(previews == b"1");
+            connection.modes.wants_previews.set(previews == b"1");
             return connection.reply(&mut |reply| reply.ok());
         }
         [b"SCRIPT", source] => {
@@ -114,8 +114,8 @@ fn check_proof(node: &Node, connection: &Connection, proof: &[u8]) -> Outcome {
         return Err(WRONG_SECRET);
     }
     connection.link.borrow_mut().is_trusted = true;
-    connection.is_remote.set(true);
-    connection.redirects.set(false);
+    connection.peer.is_remote.set(true);
+    connection.modes.redirects.set(false);
     connection.reply(&mut |reply| reply.bulk(&secret.prove(&[ACCEPTOR, &theirs, &own])));
     Ok(())
 }
@@ -187,7 +187,7 @@ fn act_as(
         .set(Some(number(db)?).filter(|db| *db < node.databases()).ok_or(CommandError::DB_OUT_OF_RANGE)?);
     connection.protocol.set(if protocol == b"3" { Protocol::Resp3 } else { Protocol::Resp2 });
     connection.link.borrow_mut().table = Some(TableId { epoch: number(epoch)?, version: number(version)? });
-    connection.log_in(user.number(), user.name());
+    connection.auth.log_in(user.number(), user.name());
     connection.reply(&mut |reply| reply.ok());
     Ok(())
 }

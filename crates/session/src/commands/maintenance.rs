@@ -31,7 +31,7 @@ pub(crate) fn command(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Res
     let (state, wants_address) = (&cx.node.maintenance, !(has_type && is(4, "none")));
     // Skip the current MOVING: the load balancer has just sent this client here, and would do so again.
     let moving = if wants_address { 0 } else { state.moving.get() };
-    cx.connection.notices.update(|old| Notices { is_on, wants_address, moving, ..old });
+    cx.connection.modes.notices.update(|old| Notices { is_on, wants_address, moving, ..old });
     if is_on && !state.has_listeners.replace(true) {
         tokio::task::spawn_local(enable_announcements(cx.node.clone()));
     }

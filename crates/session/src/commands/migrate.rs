@@ -263,8 +263,8 @@ impl Migration<'_> {
         for (key, call) in calls {
             match call.answer().await {
                 Ok(answer) if answer.bytes.starts_with(b"*1\r\n") => {
-                    self.connection.written.set(answer.index);
-                    self.connection.seen.set(answer.index);
+                    self.connection.position.written.set(answer.index);
+                    self.connection.position.seen.set(answer.index);
                 }
                 Ok(_) => self.changed(key),
                 Err(error) => failed = failed.and(Err(deletion_error(&key, &error))),

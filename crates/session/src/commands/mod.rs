@@ -116,7 +116,7 @@ impl Cx<'_> {
     /// The master and the replicas that INFO and ROLE report: all nodes, or in cluster mode this node's group.
     fn replication_view(&self) -> RaftView {
         let group =
-            self.is_cluster_mode().then(|| self.node.topology(self.connection.is_tls.get()).own_group());
+            self.is_cluster_mode().then(|| self.node.topology(self.connection.peer.is_tls.get()).own_group());
         group.flatten().map_or_else(|| self.view(), |group| group.view)
     }
 
@@ -124,7 +124,7 @@ impl Cx<'_> {
     fn liveness(&self) -> Liveness {
         let (mut liveness, view) = (self.node.cluster.liveness(), self.node.cluster.view());
         liveness.members.retain(|id, _| !self.node.is_in_distant_standby(&view, *id));
-        if self.connection.is_tls.get() {
+        if self.connection.peer.is_tls.get() {
             let members = liveness.members.values_mut();
             members.for_each(|seen| self.node.use_tls_address(seen.id, &mut seen.member));
         }
@@ -184,7 +184,7 @@ pub(crate) fn with_stats(
         let mut begun = node.stats.restart_timer();
         work.await;
         if table::record(command).is_some_and(|record| record.changes_cluster) {
-            connection.has_unindexed_write.set(true);
+            connection.position.has_unindexed_write.set(true);
         }
         if matches!(command.name, "wait" | "waitaof" | "quorate|region" | "quorate|link") {
             begun = node.stats.restart_timer();
@@ -244,7 +244,7 @@ fn refused_at_exec(
     args: &[&[u8]],
     reply: &mut Reply<'_>,
 ) -> bool {
-    let Err(denied) = node.access.check(connection.user.get(), command, args) else { return false };
+    let Err(denied) = node.access.check(connection.auth.user.get(), command, args) else { return false };
     if let Some(denial) = denied.denial(command, args) {
         connection.denied(&denial, CallContext::Transaction);
     }

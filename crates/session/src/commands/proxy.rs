@@ -33,27 +33,27 @@ fn check_serving(node: &Node) -> CommandResult {
 pub(super) fn via(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
     let (node, c) = (&cx.node, &cx.connection);
     // Later in a connection, the client would keep its subscriptions under a user that it has not authenticated as.
-    if c.commands.get() > 0 {
+    if c.traffic.commands.get() > 0 {
         return Err(CommandError::fixed("ERR QUORATE VIA is the first command of a connection"));
     }
     match &*text(args[2]).to_ascii_lowercase() {
         "local" => {}
-        "remote" => c.is_remote.set(true),
+        "remote" => c.peer.is_remote.set(true),
         _ => return Err(CommandError::fixed("ERR usage: QUORATE VIA LOCAL|REMOTE")),
     }
     check_serving(node)?;
-    if let Some(refusal) = protected_mode_error(node, c.is_local()) {
+    if let Some(refusal) = protected_mode_error(node, c.peer.is_local()) {
         c.quit.set(true);
         return Err(CommandError::new(refusal[1..].trim_end().to_owned()));
     }
-    c.log_out(node.is_passwordless());
-    c.redirects.set(false);
-    c.is_proxied.set(true);
+    c.auth.log_out(node.is_passwordless());
+    c.modes.redirects.set(false);
+    c.peer.is_proxied.set(true);
     reply.array(6);
     reply.simple(&node.cluster_number());
     reply.int(node.cluster.node_id() as i64);
     reply.int(node.replica.consensus().identity().start() as i64);
-    reply.int(c.authenticated.get().into());
+    reply.int(c.auth.authenticated.get().into());
     reply.int(node.config.requires_client_certificates().into());
     reply.int(node.replica.consensus().identity().timeline().term as i64);
     Ok(())
@@ -77,7 +77,7 @@ async fn reach(node: &Node, connection: &Connection, args: &[Vec<u8>]) -> Comman
     const USAGE: CommandError = CommandError::fixed("ERR usage: QUORATE POSITION [position | NOW]");
     const BEHIND: CommandError = CommandError::fixed("TRYAGAIN this node is behind");
     check_serving(node)?;
-    if !connection.authenticated.get() && node.requires_password() {
+    if !connection.auth.authenticated.get() && node.requires_password() {
         return Err(NOAUTH);
     }
     let wanted: Option<Vec<u64>> = match args {
@@ -101,7 +101,7 @@ async fn reach(node: &Node, connection: &Connection, args: &[Vec<u8>]) -> Comman
             }
             clock::sleep(POLL_INTERVAL).await;
         }
-        connection.written.set(node.replica.with_keyspace(Keyspace::index));
+        connection.position.written.set(node.replica.with_keyspace(Keyspace::index));
         Ok(())
     };
     timeout(POSITION_TIMEOUT, reaching).await.map_err(|_| BEHIND)?

@@ -200,7 +200,9 @@ async fn execute_in_steps(cx: &Cx<'_>, command: &'static Command, names: &[&[u8]
 /// Rechecks the ACL permissions, which the user may have lost since the command arrived.
 fn recheck_acl(cx: &Cx<'_>, command: &'static Command, names: &[&[u8]]) -> Result<(), CommandError> {
     let args: Vec<&[u8]> = std::iter::once(command.name.as_bytes()).chain(names.iter().copied()).collect();
-    let Err(denied) = cx.node.access.check(cx.connection.user.get(), command, &args) else { return Ok(()) };
+    let Err(denied) = cx.node.access.check(cx.connection.auth.user.get(), command, &args) else {
+        return Ok(());
+    };
     if let Some(denial) = denied.denial(command, &args) {
         cx.connection.denied(&denial, CallContext::Client);
     }
@@ -214,7 +216,7 @@ async fn pause(connection: &Connection) {
     tokio::task::yield_now().await;
     tokio::task::yield_now().await;
     // No waker is needed: the session polls this future again after every write.
-    let is_read = || connection.closing.get() || connection.output_bytes() <= OUTPUT_SOFT_BYTES;
+    let is_read = || connection.closing.get() || connection.output.bytes() <= OUTPUT_SOFT_BYTES;
     poll_fn(|_| if is_read() { Poll::Ready(()) } else { Poll::Pending }).await;
 }
 

@@ -116,7 +116,7 @@ pub(super) async fn set_shards(node: Rc<Node>, connection: Rc<Connection>, args:
     let command = resolve(&line).expect("the command is in the table");
     let is_sharded = node.shards.is_multi_shard() || node.shards.table().is_some();
     let is_repeated = is_sharded && args[2] == node.config.shards().to_string().as_bytes();
-    let outcome = match node.access.check(connection.user.get(), command, &line) {
+    let outcome = match node.access.check(connection.auth.user.get(), command, &line) {
         Ok(()) if is_repeated => super::slots::plan_again(&node).await,
         checked => checked.map_err(|denied| denied.error(command)),
     };
@@ -128,7 +128,7 @@ pub(super) async fn set_shards(node: Rc<Node>, connection: Rc<Connection>, args:
 
 /// `QUORATE REDIRECT ON|OFF`
 pub(super) fn redirect(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
-    cx.connection.redirects.set(match &*text(args[2]).to_ascii_lowercase() {
+    cx.connection.modes.redirects.set(match &*text(args[2]).to_ascii_lowercase() {
         "on" => true,
         "off" => false,
         _ => return Err(CommandError::fixed("ERR usage: QUORATE REDIRECT ON|OFF")),

@@ -73,7 +73,7 @@ async fn change(
 ) -> Result<String, CommandError> {
     let line: [&[u8]; 2] = [b"QUORATE", b"FAILOVER"];
     let (command, users) = (resolve(&line)?, node.known_users().ok_or(LOADING)?);
-    users.check(c.user.get(), command, &line).map_err(|denied| denied.error(command))?;
+    users.check(c.auth.user.get(), command, &line).map_err(|denied| denied.error(command))?;
     let change = match action {
         "join" => return active_regions::join(node, names).await,
         "leave" => return active_regions::leave(node).await,

@@ -27,7 +27,7 @@ pub(crate) async fn execute(
     let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
     match Call::write_everywhere(&node, &connection, &args).await.answer().await {
         Ok(answer) => {
-            connection.written.set(answer.index);
+            connection.position.written.set(answer.index);
             connection.reply(&mut |reply| reply.raw(&answer.bytes));
         }
         Err(error) => {
@@ -35,7 +35,7 @@ pub(crate) async fn execute(
             let (name, args) = (command.name, args.iter().map(|arg| arg.to_vec()).collect::<Vec<_>>());
             let respond = move |k: &Keyspace| {
                 // The reply may be a success, which rests on the write of another connection.
-                connection.written.set(k.index());
+                connection.position.written.set(k.index());
                 connection.reply(&mut |reply| reply_to_failure(k, name, &args, &error, reply));
             };
             node.replica.with_keyspace_on_executor(respond).await;

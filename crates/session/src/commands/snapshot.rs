@@ -118,7 +118,7 @@ async fn open_now(node: &Node) -> Result<(u64, Snapshot), CommandError> {
 pub(super) async fn snapshot(Task { node, connection: c, args, .. }: Task) {
     let opened = match &args[2..] {
         [word] if word.eq_ignore_ascii_case(b"end") => {
-            c.snapshot.take();
+            c.modes.snapshot.take();
             return c.reply(&mut |reply| reply.ok());
         }
         _ if c.tracked.borrow().is_some() => Err(TRACKING),
@@ -131,7 +131,7 @@ pub(super) async fn snapshot(Task { node, connection: c, args, .. }: Task) {
     };
     match opened {
         Ok((time_ms, snapshot)) => {
-            c.snapshot.replace(Some(Rc::new(snapshot)));
+            c.modes.snapshot.replace(Some(Rc::new(snapshot)));
             c.reply(&mut |reply| reply.int(time_ms as i64));
         }
         Err(error) => c.reply(&mut |reply| reply.error(&error)),
@@ -153,7 +153,7 @@ fn encode_read(node: &Node, c: &Connection, line: &[&[u8]]) -> Result<Vec<u8>, C
         return Err(NOT_A_READ);
     }
     let mut batch = BatchBuilder::new();
-    batch.command_by(c.user.get(), c.db.get(), &line);
+    batch.command_by(c.auth.user.get(), c.db.get(), &line);
     Ok(batch.finish_alone())
 }
 
@@ -182,7 +182,7 @@ pub(super) async fn history(Task { node, connection: c, args, .. }: Task) {
         _ => Err(HISTORY_USAGE),
     };
     let logs = node.shards.all().to_vec();
-    if most.is_ok() && !c.readonly.get() {
+    if most.is_ok() && !c.modes.readonly.get() {
         let current = join_all(logs.iter().map(|log| log.read_internal_by(NODE_USER, 0, &[b"PING"]))).await;
         if let Some(error) = current.iter().find(|reply| reply.starts_with(b"-")) {
             return c.reply(&mut |reply| reply.raw(error));

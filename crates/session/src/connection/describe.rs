@@ -13,17 +13,17 @@ pub(crate) fn flags(c: &Connection) -> String {
     let tracked = c.tracked.borrow();
     let tracks = |what: &dyn Fn(&Tracked) -> bool| tracked.as_deref().is_some_and(what);
     let marks = [
-        ('O', c.monitors.get()),
+        ('O', c.modes.monitors.get()),
         ('P', !c.subscriptions.borrow().is_empty()),
         ('x', c.queued.get().is_some()),
-        ('b', c.is_blocked()),
+        ('b', c.blocking.is_blocked()),
         ('t', tracks(&|_| true)),
         ('R', tracks(&|tracked| tracked.is_broken.get())),
         ('B', tracks(&|tracked| tracked.options.bcast)),
-        ('r', c.readonly.get()),
-        ('U', c.tcp_addr().is_none()),
-        ('e', c.no_evict.get()),
-        ('T', c.no_touch.get()),
+        ('r', c.modes.readonly.get()),
+        ('U', c.peer.tcp_addr().is_none()),
+        ('e', c.modes.no_evict.get()),
+        ('T', c.modes.no_touch.get()),
     ];
     let mut flags: String = marks.into_iter().filter(|(_, set)| *set).map(|(mark, _)| mark).collect();
     if flags.is_empty() {
@@ -36,9 +36,9 @@ pub(crate) fn flags(c: &Connection) -> String {
 pub(crate) fn describe(c: &Connection, current: &[&[u8]]) -> String {
     let (mut s, tracked) = (String::new(), c.tracked.borrow());
     let listens = |kind| c.subscriptions.borrow().len(kind);
-    let out = c.output_bytes();
+    let out = c.output.bytes();
     let args_bytes: usize = current.iter().map(|arg| arg.len()).sum();
-    let input = c.buffered.get() + encoded_bytes(current);
+    let input = c.input.buffered.get() + encoded_bytes(current);
     // Writing to a String cannot fail.
     let _ = write!(
         s,
@@ -46,9 +46,9 @@ pub(crate) fn describe(c: &Connection, current: &[&[u8]]) -> String {
          qbuf-free={} argv-mem={} multi-mem={} rbs={} rbp={} obl={} oll=0 omem={} tot-mem={} events=r cmd={} \
          user={} redir={} resp={} lib-name={} lib-ver={}",
         c.id,
-        c.addr,
-        c.local_addr,
-        text(&c.name.borrow()),
+        c.peer.addr,
+        c.peer.local_addr,
+        text(&c.peer.name.borrow()),
         c.since.elapsed().as_secs(),
         c.last_active.get().elapsed().as_secs(),
         flags(c),
@@ -67,14 +67,14 @@ pub(crate) fn describe(c: &Connection, current: &[&[u8]]) -> String {
         out,
         c.memory_bytes().max(input + out),
         c.last_command.get(),
-        text(&c.user_name.borrow()),
+        text(&c.auth.user_name.borrow()),
         tracked.as_ref().map_or(-1, |tracked| tracked.options.redirect as i64),
         if c.protocol.get() == Protocol::Resp3 { 3 } else { 2 },
-        text(&c.lib_name.borrow()),
-        text(&c.lib_ver.borrow()),
+        text(&c.peer.lib_name.borrow()),
+        text(&c.peer.lib_ver.borrow()),
     );
     // Redis lacks this field, so only the connections of Valkey's clients have it.
-    if c.has_redirect_capability.get() {
+    if c.peer.has_redirect_capability.get() {
         s.push_str(" capa=r");
     }
     s

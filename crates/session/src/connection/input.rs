@@ -1,11 +1,13 @@
-//! Admission control for large commands: they are read only when the memory budget has space for them (R21).
+//! The input of a connection. Large commands are read only when the memory budget has space for them (R21).
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use quorate_env::budget::STEP_BYTES;
 use quorate_env::{Budget, Charge, Instant, MemoryUse, clock};
 use quorate_keyspace::CommandError;
 use quorate_resp::Decoder;
+use tokio::sync::Notify;
 
 use super::Connection;
 
@@ -21,6 +23,27 @@ pub(crate) const NO_MEMORY: CommandError = CommandError::fixed(
     "CLUSTERDOWN OVERLOADED the command was not applied: this node has no memory for so large a command now. It is safe to \
      retry; queue-memory-limit says how much it takes",
 );
+
+/// The receiving side of a connection, as the rest of the node sees it. The session owns the buffer.
+#[derive(Default)]
+pub(crate) struct Input {
+    /// The client has closed its sending side. It may still read.
+    is_closed: Cell<bool>,
+    /// Notified when the client closes its sending side.
+    pub(crate) on_closed: Notify,
+    pub(crate) buffered: Cell<usize>,
+}
+
+impl Input {
+    pub(crate) fn is_closed(&self) -> bool {
+        self.is_closed.get()
+    }
+
+    pub(crate) fn close(&self) {
+        self.is_closed.set(true);
+        self.on_closed.notify_one();
+    }
+}
 
 /// A connection's memory reservation for commands that have not been submitted yet.
 ///

@@ -18,8 +18,8 @@ use quorate_resp::Decoder;
 use tokio::io::AsyncReadExt;
 use tokio::sync::Notify;
 
+use super::Connection;
 use super::output::{INPUT_AHEAD_SHARE, may_execute};
-use super::{Connection, ReplyMode};
 
 /// How often a waiting reply checks whether the connection has ended or memory has become free.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -142,10 +142,10 @@ impl Connection {
 
     /// Writes a part of a forwarded reply. Pushes are deferred until [`Self::finish_forwarded`].
     pub(crate) fn write_forwarded_part(&self, bytes: &[u8]) {
-        self.has_buffered_reply.set(true);
+        self.output.has_buffered_reply.set(true);
         self.relay.partial.set(self.relay.partial.get() + bytes.len());
         if self.record_forwarded(bytes.len()) {
-            let mut out = self.out.borrow_mut();
+            let mut out = self.output.buffer.borrow_mut();
             out.extend_from_slice(bytes);
             self.check_output(&mut out);
             self.wake.notify_one();
@@ -155,29 +155,29 @@ impl Connection {
     /// Writes a forwarded reply, or its last part. `has_more`: the home may already have executed later commands.
     pub(crate) fn finish_forwarded(&self, bytes: &[u8], has_more: bool) {
         // An invalidation must not overtake a later reply with the value that it is for.
-        let pushes = (has_more && self.is_tracking()).then(|| self.deferred.take());
+        let pushes = (has_more && self.is_tracking()).then(|| self.output.deferred.take());
         if self.relay.is_partial() {
             self.write_forwarded_part(bytes);
-            self.largest_reply.set(self.largest_reply.get().max(self.relay.partial.take()));
-            self.done(self.seen.get());
+            self.in_flight.record_reply(self.relay.partial.take());
+            self.done(self.position.seen.get());
         } else {
             self.record_forwarded(bytes.len());
-            self.write_reply(self.seen.get(), &mut |reply| reply.raw(bytes));
+            self.write_reply(self.position.seen.get(), &mut |reply| reply.raw(bytes));
         }
         if let Some(pushes) = pushes {
-            self.deferred.replace(pushes);
-            self.has_buffered_reply.set(true);
+            self.output.deferred.replace(pushes);
+            self.output.has_buffered_reply.set(true);
         }
     }
 
     /// Records that the next bytes of output are forwarded. Returns false if CLIENT REPLY suppresses them.
     fn record_forwarded(&self, bytes: usize) -> bool {
-        if matches!(self.reply_mode.get(), ReplyMode::Off | ReplyMode::Skip) {
+        if self.modes.suppresses_reply() {
             return false;
         }
-        let (mut written, sent) = (self.relay.written.borrow_mut(), self.bytes_out.get());
+        let (mut written, sent) = (self.relay.written.borrow_mut(), self.traffic.bytes_out.get());
         while written.pop_front_if(|range| range.end <= sent).is_some() {}
-        let start = sent + self.output_bytes() as u64;
+        let start = sent + self.output.bytes() as u64;
         let adjacent = written.pop_back_if(|last| last.end == start);
         written.push_back(adjacent.map_or(start, |last| last.start)..start + bytes as u64);
         true
@@ -185,8 +185,9 @@ impl Connection {
 
     /// The bytes of forwarded replies that are arriving, or wait for the client to read.
     pub(crate) fn forwarded_reply_bytes(&self) -> usize {
-        let unsent =
-            |range: &Range<u64>| range.end.saturating_sub(range.start.max(self.bytes_out.get())) as usize;
+        let unsent = |range: &Range<u64>| {
+            range.end.saturating_sub(range.start.max(self.traffic.bytes_out.get())) as usize
+        };
         self.relay.arriving.get() + self.relay.written.borrow().iter().map(unsent).sum::<usize>()
     }
 }

@@ -1,13 +1,10 @@
-//! The one way in which a reply for a connection is produced, and the memory that it may take (R203).
+//! The one way in which a reply or a push for a connection is produced, and the memory that it may take (R203).
 
-use quorate_env::MemoryUse;
 use quorate_keyspace::command::{Categories, Command, Flags};
 use quorate_keyspace::{Reply, ReplyKind, ReplyMemory, Reservation};
 
-use super::{Connection, OUTPUT_BYTES_MAX, PENDING_MAX, ReplyMode, WINDOW_BYTES};
+use super::{Connection, OUTPUT_BYTES_MAX, ReplyMode};
 
-/// The reply to a write is dropped only if the replies of other clients take both this much and the whole memory budget.
-const OTHERS_BYTES_MIN: usize = 256 << 20;
 /// The maximum size of a [quick](is_quick) read, in words and in bytes per word.
 const QUICK_MAX: (usize, usize) = (128, 4 << 10);
 
@@ -32,26 +29,6 @@ pub(crate) fn is_compound(command: &Command) -> bool {
 }
 
 impl Connection {
-    /// A [compound](is_compound) command is submitted only while fewer commands than this are in flight. It starts as the limit for reads.
-    /// Each time a pipeline has filled it, the size of those replies sets it anew. It at most doubles.
-    pub(crate) fn compound_window(&self) -> usize {
-        if self.has_filled_window.get() && self.pending.get() == 0 {
-            self.has_filled_window.set(false);
-            self.compound_window.set(
-                (WINDOW_BYTES / self.largest_reply.get().max(1))
-                    .clamp(1, PENDING_MAX.min(2 * self.compound_window.get())),
-            );
-        }
-        self.compound_window.get()
-    }
-
-    /// Notes and returns whether the commands in flight fill that window.
-    pub(crate) fn fills_compound_window(&self) -> bool {
-        let is_full = self.pending.get() >= self.compound_window();
-        self.has_filled_window.set(is_full);
-        is_full
-    }
-
     /// Appends a reply to the output, or to a buffer that is sent later. Returns false if it has closed the connection instead.
     #[inline]
     pub(super) fn produce(
@@ -66,17 +43,111 @@ impl Connection {
 
     #[cold]
     fn on_reply_dropped(&self) -> bool {
-        let is_unwanted = matches!(self.reply_mode.get(), ReplyMode::Off | ReplyMode::Skip);
+        let is_unwanted = self.modes.suppresses_reply();
         if !is_unwanted {
             self.close();
         }
         is_unwanted
     }
 
+    /// Writes a reply of the session itself. The caller is responsible for the order of replies.
+    pub(crate) fn reply(&self, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        self.stats.restart_timer();
+        let mut out = self.output.buffer.borrow_mut();
+        let start = out.len();
+        self.produce(&mut out, false, run);
+        self.complete_reply(&mut out, start);
+    }
+
+    /// Writes a reply that consists of pushes, which CLIENT REPLY does not suppress.
+    pub(crate) fn reply_with_pushes(&self, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        self.stats.restart_timer();
+        let mode = self.modes.reply.replace(ReplyMode::On);
+        self.reply(run);
+        self.modes.reply.set(if mode == ReplyMode::Skip { ReplyMode::On } else { mode });
+    }
+
+    /// Completes the reply at `start`: counts errors, applies CLIENT REPLY, and enforces the output limits.
+    pub(super) fn complete_reply(&self, out: &mut Vec<u8>, start: usize) {
+        let failed = out.get(start) == Some(&b'-');
+        self.failed.set(failed);
+        if failed && self.stats.record_error_reply(out[start + 1..].trim_ascii_end()) {
+            self.traffic.errors.update(|total| total + 1);
+        }
+        match self.modes.reply.get() {
+            ReplyMode::On => {}
+            ReplyMode::Off => out.truncate(start),
+            ReplyMode::SkipNext => {}
+            ReplyMode::Skip => {
+                out.truncate(start);
+                self.modes.reply.set(ReplyMode::On);
+            }
+        }
+        self.in_flight.record_reply(out.len() - start);
+        self.output.flush_deferred(out);
+        self.check_output(out);
+    }
+
+    /// Sends out-of-band data, such as a push, between two replies.
+    pub(crate) fn push(&self, message: &[u8]) {
+        if self.closing.get() || self.closes_after_reply.get() {
+            return;
+        }
+        match self.output.buffer.try_borrow_mut() {
+            Ok(mut out)
+                if self.output.reply_start.get().is_none() && !self.output.has_buffered_reply.get() =>
+            {
+                out.extend_from_slice(message);
+                self.check_push_memory(&mut out);
+                self.check_output(&mut out);
+            }
+            _ => self.defer_push(message),
+        }
+        self.wake.notify_one();
+    }
+
+    /// Defers a message until the current reply is complete.
+    fn defer_push(&self, message: &[u8]) {
+        let mut deferred = self.output.deferred.borrow_mut();
+        deferred.extend_from_slice(message);
+        if deferred.len() > OUTPUT_BYTES_MAX
+            || self.exceeds_hard_limit(self.output.writing.get() + deferred.len())
+        {
+            *deferred = Vec::new();
+            drop(deferred);
+            self.close();
+        }
+    }
+
+    /// Closes the connection if its unread pushes exceed the memory budget. Unlike a read, a push cannot be refused.
+    fn check_push_memory(&self, out: &mut Vec<u8>) {
+        let waiting = self.output.writing.get() + out.len();
+        if !self.output.accept_push(waiting) {
+            tracing::info!(
+                client = self.id,
+                waiting,
+                "closing a connection: its unread output exceeds queue-memory-limit"
+            );
+            *out = Vec::new();
+            self.close();
+        }
+    }
+
+    /// Closes the connection if its output exceeds the hard limit, and updates the memory accounting.
+    pub(super) fn check_output(&self, out: &mut Vec<u8>) {
+        let waiting = self.output.writing.get() + out.len();
+        if self.closing.get() || out.len() > OUTPUT_BYTES_MAX || self.exceeds_hard_limit(waiting) {
+            *out = Vec::new();
+            self.close();
+        }
+        self.output.charge(self.output.writing.get() + out.len());
+        self.account_memory(self.output.writing.get() + out.len());
+    }
+
     /// Like [`Self::reply`], for a [quick](is_quick) read. Returns false, without a reply, if that is not short.
     pub(crate) fn try_short_reply(&self, read: &mut dyn FnMut(&mut Reply<'_>)) -> bool {
         self.stats.restart_timer();
-        let mut out = self.out.borrow_mut();
+        let mut out = self.output.buffer.borrow_mut();
         let (start, mut is_short) = (out.len(), true);
         self.produce(&mut out, false, &mut |reply| is_short = reply.try_short(|reply| read(reply)));
         if is_short {
@@ -84,34 +155,15 @@ impl Connection {
         }
         is_short
     }
-
-    /// Discards what has been written of the current reply.
-    pub(super) fn discard_reply(&self) {
-        if let Some(start) = self.reply_start.take() {
-            self.out.borrow_mut().truncate(start);
-        }
-    }
 }
 
 impl ReplyMemory for Connection {
     fn reserve(&self, bytes: usize, kind: ReplyKind) -> Reservation {
-        // `output_bytes` omits the output buffer while that is the one which grows.
-        let waiting = self.output_bytes().saturating_add(bytes);
+        // `Output::bytes` omits the output buffer while that is the one which grows.
+        let waiting = self.output.bytes().saturating_add(bytes);
         if self.closing.get() || bytes > OUTPUT_BYTES_MAX || self.exceeds_hard_limit(waiting) {
             return Reservation::OverLimit;
         }
-        let mut charge = self.charge.borrow_mut();
-        let others = self.budget.used_by(MemoryUse::Replies).saturating_sub(charge.bytes());
-        let is_admitted = match kind {
-            ReplyKind::Read => charge.try_set(waiting),
-            ReplyKind::Write => others <= self.budget.limit().max(OTHERS_BYTES_MIN),
-            ReplyKind::Part => true,
-        };
-        if !is_admitted {
-            return Reservation::Overloaded;
-        }
-        charge.set(waiting);
-        self.charged.set(charge.bytes());
-        Reservation::Granted
+        self.output.reserve(waiting, kind)
     }
 }

@@ -33,7 +33,7 @@ impl Connection {
 
     /// Like [`Self::before_copying`], for a reply that has been read already. An invalidation must not overtake it (R42), so pushes wait until it is written.
     pub(crate) async fn before_copying_reply(&self, bytes: usize) {
-        self.has_buffered_reply.set(true);
+        self.output.has_buffered_reply.set(true);
         self.before_copying(bytes).await;
         if self.closes_after_reply.get() {
             self.quit.set(true);

@@ -34,10 +34,10 @@ impl Snapshot {
         connection.stats.restart_timer();
         connection.begin_exclusive();
         if let Err(error) = self.execute(payload, seed, &mut ToConnection { connection, locals }) {
-            connection.discard_reply();
+            connection.output.discard_reply();
             connection.write(&mut |reply| reply.error(&error));
         }
-        connection.done(connection.written.get());
+        connection.done(connection.position.written.get());
     }
 
     /// Like [`Self::read`], for a quick command outside the executor. Returns false, without a reply, if that is not short.

@@ -38,7 +38,7 @@ impl Caller for Gateway<'_> {
     }
 
     fn check_acl(&self, command: &'static Command, args: &[&[u8]]) -> Result<(), Denied> {
-        self.node.access.check(self.connection.user.get(), command, args)
+        self.node.access.check(self.connection.auth.user.get(), command, args)
     }
 }
 
@@ -52,7 +52,7 @@ pub(crate) fn admit(
     args: &[&[u8]],
 ) -> Result<(), Refusal> {
     admission::admit(&Gateway { node, connection }, route, command, args)?;
-    if command.name == "once" { check_session(node, connection.user.get(), args) } else { Ok(()) }
+    if command.name == "once" { check_session(node, connection.auth.user.get(), args) } else { Ok(()) }
 }
 
 /// Below cluster version 7, apply does not check who owns a ONCE session. This node refuses a session in which it has seen commands of

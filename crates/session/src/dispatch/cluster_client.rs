@@ -52,7 +52,7 @@ impl State {
         {
             return None;
         }
-        if self.connection.pending.get() > 0 {
+        if !self.connection.in_flight.is_empty() {
             return Some(Dispatch::WhenIdle);
         }
         let (node, c, args) = (self.node.clone(), self.connection.clone(), owned(args));
@@ -72,13 +72,13 @@ impl State {
     /// Whether a READONLY client may take this node for the primary of a command's slot (R138).
     pub(super) fn may_be_taken_for_primary(&self, command: &Command, args: &[&[u8]]) -> bool {
         let (c, node) = (&self.connection, &self.node);
-        if c.is_proxied.get() || is_injected(Bug::AdvertisedReplicaReadsLocally) {
+        if c.peer.is_proxied.get() || is_injected(Bug::AdvertisedReplicaReadsLocally) {
             return false;
         }
         if self.ignores_readonly() {
             return true;
         }
-        let (table, slots) = (node.shards.table(), c.primary_slots.borrow());
+        let (table, slots) = (node.shards.table(), c.modes.primary_slots.borrow());
         if table.is_none() && slots.is_none() {
             return false;
         }

@@ -184,22 +184,22 @@ impl State {
         let is_connection_plain = self.queue.is_none()
             && !self.selects
             && self.routes.is_none()
-            && c.authenticated.get()
-            && c.early_login.borrow().is_none()
-            && c.reply_mode.get() == ReplyMode::On
+            && c.auth.authenticated.get()
+            && c.auth.early_login.borrow().is_none()
+            && c.modes.reply.get() == ReplyMode::On
             && c.tracked.borrow().is_none()
-            && c.snapshot.borrow().is_none()
+            && c.modes.snapshot.borrow().is_none()
             && c.subscriptions.borrow().is_empty()
             && c.disconnect.get().is_none()
             && !c.closing.get()
             && !c.quit.get();
         (is_node_plain && is_connection_plain).then(|| Rules {
-            user: c.user.get(),
+            user: c.auth.user.get(),
             db: c.db.get(),
-            compound_window: c.compound_window(),
-            users: node.access.restrictions(c.user.get()),
+            compound_window: c.in_flight.compound_window(),
+            users: node.access.restrictions(c.auth.user.get()),
             renames: (!node.renamed.is_empty()).then(|| node.renamed.clone()),
-            routes: c.redirects.get().then(|| node.current_routes()),
+            routes: c.modes.redirects.get().then(|| node.current_routes()),
             placement: node.placement(),
         })
     }
@@ -208,11 +208,11 @@ impl State {
     pub(crate) fn try_fast_writes(&self, decoder: &mut Decoder, window: usize) -> Option<(usize, bool)> {
         let c = &self.connection;
         let input = decoder.unparsed().filter(|input| !input.is_empty())?;
-        if c.pending.get() > 0 && c.lane.get() != Lane::Writes {
+        if !c.in_flight.is_empty() && c.in_flight.lane.get() != Lane::Writes {
             return None;
         }
         let rules = self.fast_path_rules()?;
-        let window = Window { pending: c.pending.get(), size: window };
+        let window = Window { pending: c.in_flight.len(), size: window };
         RUN.with_borrow_mut(|run| {
             run.parse(input, &rules, window, |kind| kind == Kind::Write);
             (run.count > 0)
@@ -234,13 +234,12 @@ impl State {
         {
             return false;
         }
-        c.lane.set(Lane::Writes);
-        c.shard.set(0);
-        c.begun.set(c.begun.get() + run.count as u64);
-        c.pending.set(c.pending.get() + run.count);
-        c.pending_bytes.set(c.pending_bytes.get() + run.bytes);
+        c.in_flight.route(Lane::Writes, 0);
+        c.in_flight.begin(run.count);
+        c.in_flight.add(run.count);
+        c.in_flight.add_bytes(run.bytes);
         if run.has_compound {
-            c.fills_compound_window();
+            c.in_flight.fills_compound_window();
         }
         self.count_commands(run.count);
         self.observe(run, input);

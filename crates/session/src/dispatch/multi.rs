@@ -79,7 +79,7 @@ impl State {
         }
         let (c, id) = (self.connection.clone(), self.connection.id);
         // The token must reflect every acknowledged write, so WATCH is a linearizable read.
-        let lane = if c.pending.get() == 0 { Lane::Reads } else { c.lane.get() };
+        let lane = if c.in_flight.is_empty() { Lane::Reads } else { c.in_flight.lane.get() };
         if self.node.shards.is_multi_shard() {
             return self.watch_cross_shard(args);
         }
@@ -108,7 +108,7 @@ impl State {
     /// WATCH in a cluster with several shards.
     fn watch_cross_shard(&self, args: &[&[u8]]) -> Dispatch {
         let (c, node, watches) = (self.connection.clone(), self.node.clone(), self.watches.clone());
-        if c.pending.get() > 0 {
+        if !c.in_flight.is_empty() {
             return Dispatch::WhenIdle;
         }
         let (line, watch) = (owned(args), self.dispatching);
@@ -118,7 +118,9 @@ impl State {
             let tokens = quorate_txn::watch(&node.gateway, c.db.get(), &line[1..]).await;
             let watched = watches.borrow_mut().add(c.db.get(), &line[1..], |key| tokens[key]);
             node.stats.restart_timer();
-            c.write_reply(c.written.get(), &mut |reply| reply_to_watch(reply, &watched, watch, &line));
+            c.write_reply(c.position.written.get(), &mut |reply| {
+                reply_to_watch(reply, &watched, watch, &line)
+            });
         });
         Dispatch::Done
     }
@@ -141,7 +143,7 @@ impl State {
             return self.refuse(&CommandError::fixed("ERR the transaction is too large"));
         }
         if self.node.stats.monitors.is_active()
-            && let Some(line) = Monitors::line(queue.db, &self.connection.addr, command, args)
+            && let Some(line) = Monitors::line(queue.db, &self.connection.peer.addr, command, args)
         {
             queue.bytes += line.len();
             queue.monitor_lines.push(line);
@@ -196,16 +198,17 @@ impl State {
         let c = self.connection.clone();
         let shard_set = self.shards_of_exec();
         let is_large = || self.queue.as_ref().is_some_and(|queue| queue.transaction.bytes() >= LARGE_BYTES);
-        let snapshot = c.snapshot.borrow().clone();
+        let snapshot = c.modes.snapshot.borrow().clone();
         let stays = self.gathered() == 0
             && snapshot.is_none()
             && !(self.node.shards.is_multi_shard() && is_large())
             && match shard_set {
-                ShardSet::Anywhere => c.shard.get() == 0,
-                ShardSet::One(shard) => shard == c.shard.get(),
+                ShardSet::Anywhere => c.in_flight.shard.get() == 0,
+                ShardSet::One(shard) => shard == c.in_flight.shard.get(),
                 ShardSet::Several => false,
             };
-        if c.pending.get() > 0 && (c.watched.get() > 0 || c.lane.get() == Lane::Reads || !stays) {
+        if !c.in_flight.is_empty() && (c.watched.get() > 0 || c.in_flight.lane.get() == Lane::Reads || !stays)
+        {
             return Dispatch::WhenIdle;
         }
         let mut queue = self.queue.take().expect("checked");
@@ -236,7 +239,7 @@ impl State {
             ShardSet::Several => {
                 c.begin_exclusive();
                 if queue.tracks {
-                    c.track_command();
+                    c.in_flight.track_command();
                 }
                 spawn_local(super::cross_shard::exec(self.node.clone(), c, queue.transaction));
                 return Dispatch::Done;
@@ -245,7 +248,7 @@ impl State {
         self.enter(Lane::Writes, shard);
         if queue.tracks {
             // CLIENT CACHING and CLIENT TRACKING in the transaction may cover only some steps. Tracking extra keys is harmless.
-            c.track_command();
+            c.in_flight.track_command();
         }
         if queue.transaction.bytes() >= LARGE_BYTES {
             self.large = Some(queue.transaction);

@@ -74,7 +74,7 @@ impl State {
     pub(super) fn try_gather(&self, command: &'static Command, args: &[&[u8]], spread: ShardSet) -> bool {
         let c = &self.connection;
         let mut pipeline = self.pipeline.borrow_mut();
-        if pipeline.items.is_empty() && !pipeline.has_more_input.get() || c.reply_mode.get() != ReplyMode::On
+        if pipeline.items.is_empty() && !pipeline.has_more_input.get() || c.modes.reply.get() != ReplyMode::On
         {
             return false;
         }
@@ -100,25 +100,25 @@ impl State {
         pipeline.needs_isolation |= !may_share_locks(command, args);
         pipeline.lines.put(c.db.get(), args);
         pipeline.items.push(Item::Command);
-        c.pending.set(c.pending.get() + 1);
+        c.in_flight.add(1);
         true
     }
 
     /// Adds a local reply, to be written after those of the commands gathered so far.
     pub(super) fn gather_reply(&self, answer: LocalReply) {
         self.pipeline.borrow_mut().items.push(Item::Local(answer));
-        self.connection.pending.set(self.connection.pending.get() + 1);
+        self.connection.in_flight.add(1);
     }
 
     /// Whether the batch can be submitted now. Otherwise the commands in flight must finish first.
     pub(crate) fn may_submit_gathered(&self) -> bool {
         let (c, pipeline) = (&self.connection, self.pipeline.borrow());
-        if c.pending.get() == pipeline.items.len() {
+        if c.in_flight.len() == pipeline.items.len() {
             return true;
         }
-        let lane = if pipeline.writes { Lane::Writes } else { c.lane.get() };
-        pipeline.shard_set == ShardSet::One(c.shard.get())
-            && lane == c.lane.get()
+        let lane = if pipeline.writes { Lane::Writes } else { c.in_flight.lane.get() };
+        pipeline.shard_set == ShardSet::One(c.in_flight.shard.get())
+            && lane == c.in_flight.lane.get()
             && (lane == Lane::Reads || self.replica().continues_pipeline(c.id))
     }
 
@@ -129,7 +129,7 @@ impl State {
         let pipeline = self
             .pipeline
             .replace(Pipeline { has_more_input: Cell::new(has_more_input), ..Pipeline::default() });
-        c.pending.set(c.pending.get() - pipeline.items.len());
+        c.in_flight.remove(pipeline.items.len());
         match pipeline.shard_set {
             ShardSet::Several => {
                 self.submit_cross_shard(pipeline);
@@ -147,11 +147,11 @@ impl State {
     fn submit_to_shard(&self, pipeline: Pipeline, shard: usize) {
         let Pipeline { items, mut lines, writes, .. } = pipeline;
         let c = &self.connection;
-        let is_first = c.pending.get() == 0;
+        let is_first = c.in_flight.is_empty();
         let lane = match writes {
             true => Lane::Writes,
             false if is_first => self.lane_of_reads(shard),
-            false => c.lane.get(),
+            false => c.in_flight.lane.get(),
         };
         for item in items {
             let is_entered = self.enter(lane, shard);
@@ -181,7 +181,7 @@ impl State {
         let is_steady = |slot_map: &SlotMap| slot_map.epoch() == epoch && !slot_map.splits_slots();
         let is_routed = routes.len() == items.iter().filter(|item| matches!(item, Item::Command)).count();
         let is_by_slot =
-            (c.redirects.get() || node.config.orders_by_slot()) && is_steady(&node.shards.slot_map());
+            (c.modes.redirects.get() || node.config.orders_by_slot()) && is_steady(&node.shards.slot_map());
         // Reads of hosted shards take one round and no locks. Transactions on the same keys run one after the other.
         let takes_locks =
             writes || routes.iter().any(|route| node.shards.opened()[route.shard].is_non_hosting());
@@ -229,7 +229,7 @@ impl Client for Interleaver {
     }
 
     fn user(&self) -> u64 {
-        self.connection.user.get()
+        self.connection.auth.user.get()
     }
 
     fn touches(&self) -> bool {

@@ -18,7 +18,7 @@ impl State {
         self.routes = self.more_has_arrived().then(|| routes.clone());
         let c = &self.connection;
         let reads_here = || {
-            c.readonly.get()
+            c.modes.readonly.get()
                 && (!self.ignores_readonly() || self.node.lacks_quorum(0))
                 && !self.may_change(command, args)
         };
@@ -26,6 +26,6 @@ impl State {
             return None;
         }
         let (slot, addrs) = routes.redirect(command, args)?;
-        Some(CommandError::new(format!("MOVED {slot} {}", addrs[usize::from(c.is_tls.get())])))
+        Some(CommandError::new(format!("MOVED {slot} {}", addrs[usize::from(c.peer.is_tls.get())])))
     }
 }

@@ -66,7 +66,7 @@ impl State {
             "quorate|region" if runs_in_primary(placement, args) => placement.scope_of_primary(),
             _ => placement.scope(command, args),
         };
-        let is_idle = self.connection.pending.get() == 0;
+        let is_idle = self.connection.in_flight.is_empty();
         if self.reads_own_copy(command, args)
             && (placement.destination(scope) != Destination::Here || !placement.is_active())
         {
@@ -95,7 +95,7 @@ impl State {
     fn reads_own_copy(&self, command: &Command, args: &[&[u8]]) -> bool {
         let is_read = matches!(command.handler, Handler::Read(_) | Handler::ReadOrBlock { .. })
             && !command.may_block(args);
-        is_read && self.connection.readonly.get() && !self.ignores_readonly()
+        is_read && self.connection.modes.readonly.get() && !self.ignores_readonly()
     }
 
     fn forward(
@@ -120,8 +120,8 @@ impl State {
         forwarded.scripts.extend(self.node.replica.with_keyspace(|k| k.script_source(args)));
         self.track_forwarded(command, args);
         if may_block {
-            c.unblocked.set(None);
-            c.may_block.set(true);
+            c.blocking.unblocked.set(None);
+            c.blocking.may_block.set(true);
         }
         self.forwarding.submit(&self.node, c, (region, placement.table_id()), forwarded, watching);
     }
@@ -146,7 +146,7 @@ impl State {
         let is_plain = matches!(command.handler, Handler::Read(_) | Handler::Write(_))
             && !command.name.starts_with("acl|")
             && !self.forwarding.may_block.get()
-            && c.reply_mode.get() == ReplyMode::On
+            && c.modes.reply.get() == ReplyMode::On
             && c.link.borrow().table.is_none()
             && !self.reads_own_copy(command, args)
             && !self.node.is_paused(|| true)
@@ -176,7 +176,7 @@ impl State {
                 return Some(self.refuse_exec(&WATCHED_ELSEWHERE));
             }
             None => return None,
-            Some(_) if self.connection.pending.get() > 0 => return Some(Dispatch::WhenIdle),
+            Some(_) if !self.connection.in_flight.is_empty() => return Some(Dispatch::WhenIdle),
             Some(_) if self.connection.watched.get() > 0 => {
                 return Some(self.refuse_exec(&WATCHED_ELSEWHERE));
             }

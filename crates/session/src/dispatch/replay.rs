@@ -13,7 +13,7 @@ impl State {
         if !replays_request(args) {
             return None;
         }
-        match self.node.replica.with_keyspace(|k| k.plan_replay(self.connection.user.get(), args))? {
+        match self.node.replica.with_keyspace(|k| k.plan_replay(self.connection.auth.user.get(), args))? {
             Replay::Script(script) => return Some(script),
             Replay::Record(line) => self.replayed.push(line),
         }

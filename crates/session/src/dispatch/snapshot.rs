@@ -40,11 +40,11 @@ impl State {
         args: &[&[u8]],
     ) -> Dispatch {
         let (c, replica) = (self.connection.clone(), self.node.replica.clone());
-        if c.pending.get() > 0 {
+        if !c.in_flight.is_empty() {
             return Dispatch::WhenIdle;
         }
         let mut batch = BatchBuilder::new();
-        batch.command_by(c.user.get(), c.db.get(), args);
+        batch.command_by(c.auth.user.get(), c.db.get(), args);
         let (payload, seed) = (batch.finish_alone(), replica.seed());
         if is_quick(command, args) && snapshot.try_short_read(&c, &payload, seed) {
             return Dispatch::Done;
@@ -57,7 +57,8 @@ impl State {
     pub(super) fn exec_in_snapshot(&self, snapshot: Rc<Snapshot>, transaction: Transaction) -> Dispatch {
         let (c, replica) = (self.connection.clone(), self.node.replica.clone());
         Dispatch::Async(Box::pin(async move {
-            let ((payload, locals), seed) = (transaction.into_payload(c.user.get()).await, replica.seed());
+            let ((payload, locals), seed) =
+                (transaction.into_payload(c.auth.user.get()).await, replica.seed());
             replica.with_keyspace_on_executor(move |_| snapshot.read(&c, &payload, locals, seed)).await;
         }))
     }

@@ -71,11 +71,11 @@ impl Node {
 
     /// Whether a connection is to be closed for lack of a quorum. That is decided only while it has no command in flight.
     pub(crate) fn decide_disconnect(&self, c: &Connection) -> bool {
-        if c.pending.get() > 0 {
+        if !c.in_flight.is_empty() {
             return false;
         }
         if let Some(Disconnect::Pending { log, applied }) = c.disconnect.get() {
-            let has_succeeded = c.seen.get() > applied && !c.failed.get();
+            let has_succeeded = c.position.seen.get() > applied && !c.failed.get();
             c.disconnect.set((self.lacks_quorum(log) && !has_succeeded).then_some(Disconnect::Decided));
         }
         c.disconnect.get().is_some()
@@ -99,19 +99,19 @@ impl Node {
         }
         // A client that has no other address returns at once, and must not do so in a tight loop.
         let is_overdue = self.is_isolated() && c.since.elapsed() >= self.config.write_timeout();
-        let log = if awaits_pushes(c) { 0 } else { c.shard.get() };
+        let log = if awaits_pushes(c) { 0 } else { c.in_flight.shard.get() };
         if !self.lacks_quorum(log) {
             return;
         }
-        if c.is_waiting.get() && c.awaits_replicas.get() {
+        if c.blocking.is_waiting.get() && c.blocking.awaits_replicas.get() {
             // Without a reply, a library would resend WAIT on a connection that has written nothing.
             if is_overdue {
                 c.disconnect.set(Some(Disconnect::Decided));
-                c.unblocked.set(Some(UnblockReason::Error));
+                c.blocking.unblocked.set(Some(UnblockReason::Error));
             }
             return;
         }
-        if c.may_block.get() && c.is_blocked() && keeps_its_data(c) {
+        if c.blocking.may_block.get() && c.blocking.is_blocked() && keeps_its_data(c) {
             if !is_overdue {
                 return;
             }
@@ -121,15 +121,15 @@ impl Node {
         // With the quorum of log 0 the node still serves other keys. Only a cluster client may be here just for those of this log.
         let is_member =
             || self.shards.all()[log].consensus().view().members.contains_key(&self.cluster.node_id());
-        let leaves = match c.pending.get() {
+        let leaves = match c.in_flight.len() {
             // A library may reconnect silently, and then send EXEC without its WATCH.
             0 if c.watched.get() > 0 => false,
             0 => is_overdue && (awaits_pushes(c) || last_command_needed_quorum(c)),
-            _ => self.lacks_quorum(0) || c.redirects.get() && is_member(),
+            _ => self.lacks_quorum(0) || c.modes.redirects.get() && is_member(),
         };
         if leaves {
             let applied = self.shards.all()[log].with_keyspace(|k| k.index());
-            let applied = if c.pending.get() == 0 { c.seen.get() } else { applied };
+            let applied = if c.in_flight.is_empty() { c.position.seen.get() } else { applied };
             c.disconnect.set(Some(Disconnect::Pending { log, applied }));
             c.wake.notify_one();
         }
@@ -144,13 +144,13 @@ fn keeps_its_data(c: &Connection) -> bool {
 
 /// Whether a client relies on messages or invalidations, which it would miss without any error.
 fn awaits_pushes(c: &Connection) -> bool {
-    !c.subscriptions.borrow().is_empty() || c.tracked.borrow().is_some() && !c.readonly.get()
+    !c.subscriptions.borrow().is_empty() || c.tracked.borrow().is_some() && !c.modes.readonly.get()
 }
 
 /// Tells an idle connection of an application from that of an operator, a monitor or a reader of local data.
 fn last_command_needed_quorum(c: &Connection) -> bool {
     let words: Vec<&[u8]> = c.last_command.get().split('|').map(str::as_bytes).collect();
-    let reads_locally = c.readonly.get() || c.snapshot.borrow().is_some();
+    let reads_locally = c.modes.readonly.get() || c.modes.snapshot.borrow().is_some();
     !reads_locally
         && command::named(&words).is_some_and(|command| match command.handler {
             Handler::Read(_)

@@ -91,12 +91,12 @@ fn notify_failover(node: &Node, until_ms: u64) {
     }
     for c in listeners(node) {
         let begins = number > 0 && c.subscriptions.borrow().is_empty();
-        match (c.notices.get().knows_of_failover, begins) {
+        match (c.modes.notices.get().knows_of_failover, begins) {
             (false, true) => push(&c, "FAILING_OVER", &[number, FAILOVER_SECONDS], None),
             (true, false) => push(&c, "FAILED_OVER", &[before], None),
             _ => {}
         }
-        c.notices.update(|old| Notices { knows_of_failover: begins, ..old });
+        c.modes.notices.update(|old| Notices { knows_of_failover: begins, ..old });
     }
 }
 
@@ -164,13 +164,14 @@ pub(crate) fn send_due_notices(node: &Node) -> bool {
     let (moving, mut any) = (state.moving.get(), false);
     // After MOVING, node-redis silently loses subscriptions and watches. It handles both after a broken connection.
     for c in listeners(node).filter(|c| c.subscriptions.borrow().is_empty()) {
-        let (notices, address) = (c.notices.get(), addresses[usize::from(c.is_tls.get())].as_deref());
+        let (notices, address) =
+            (c.modes.notices.get(), addresses[usize::from(c.peer.is_tls.get())].as_deref());
         if notices.wants_address && address.is_none() {
             continue;
         }
         any = true;
         if notices.moving != moving && c.watched.get() == 0 && c.queued.get().is_none() {
-            c.notices.set(Notices { moving, ..notices });
+            c.modes.notices.set(Notices { moving, ..notices });
             push(&c, "MOVING", &[moving, seconds], Some(address.filter(|_| notices.wants_address)));
         }
     }
@@ -191,7 +192,7 @@ fn successor(node: &Node) -> Option<[Option<String>; 2]> {
 }
 
 fn listeners(node: &Node) -> impl Iterator<Item = Rc<Connection>> {
-    node.clients().into_iter().filter(|c| c.notices.get().is_on && c.protocol.get() == Protocol::Resp3)
+    node.clients().into_iter().filter(|c| c.modes.notices.get().is_on && c.protocol.get() == Protocol::Resp3)
 }
 
 /// Sends a push. Only MOVING has an `address`, which may be null.

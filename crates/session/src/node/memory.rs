@@ -212,15 +212,14 @@ impl Connection {
 
     /// The connection's approximate memory in bytes, given `output` bytes of replies.
     fn memory_with_output(&self, output: usize) -> usize {
-        let names = [&self.name, &self.lib_name, &self.lib_ver].map(|name| name.borrow().len());
         let ConnectionMemory { input, queued, quota: registered, .. } = &self.memory;
-        let held = input.get() + queued.get() + registered.get() + names.iter().sum::<usize>();
+        let held = input.get() + queued.get() + registered.get() + self.peer.names_bytes();
         CONNECTION_BYTES + output + held
     }
 
     /// The connection's approximate memory in bytes, including its buffered replies.
     pub(crate) fn memory_bytes(&self) -> usize {
-        self.memory_with_output(self.output_bytes())
+        self.memory_with_output(self.output.bytes())
     }
 
     /// Records the connection's memory if it has changed significantly. `output` is the size of its replies.
@@ -276,7 +275,7 @@ impl Node {
             return;
         }
         let mut largest: Vec<_> =
-            clients.into_iter().filter(|c| !c.no_evict.get() && !c.closing.get()).collect();
+            clients.into_iter().filter(|c| !c.modes.no_evict.get() && !c.closing.get()).collect();
         largest.sort_by_key(|c| std::cmp::Reverse(c.memory.recorded.get()));
         for c in largest {
             if self.client_memory.total() as u64 <= limit {

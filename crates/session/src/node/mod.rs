@@ -50,7 +50,7 @@ use quorate_txn::{Gateway, TxnState};
 use tokio::sync::{Notify, Semaphore};
 
 use crate::acl::Access;
-use crate::connection::Connection;
+use crate::connection::{Auth, Connection, Peer, Traffic};
 use crate::origins::{OriginTransport, Origins};
 use crate::psync::RedisReplicas;
 use crate::pubsub::channels::Channels;
@@ -216,10 +216,8 @@ struct Pause {
 pub(crate) struct Counters {
     pub(crate) accepted: Cell<u64>,
     pub(crate) rejected: Cell<u64>,
-    pub(crate) commands: Cell<u64>,
-    pub(crate) errors: Cell<u64>,
-    pub(crate) bytes_in: Cell<u64>,
-    pub(crate) bytes_out: Cell<u64>,
+    /// The traffic of the connections that have closed.
+    pub(crate) closed: Traffic,
     /// Commands refused because there was no memory to read them.
     pub(crate) overloaded: Cell<u64>,
     /// The rates of commands and bytes, as of the last sample.
@@ -394,27 +392,24 @@ impl Node {
     pub(crate) fn open(&self, addr: String, local_addr: String) -> Rc<Connection> {
         let id = self.new_client_id();
         self.counters.accepted.set(self.counters.accepted.get() + 1);
-        let (authenticated, stats, access) =
-            (self.is_passwordless(), self.stats.clone(), self.access.clone());
         let connection = Connection::new(
             id,
-            addr,
-            local_addr,
-            authenticated,
+            Peer::new(addr, local_addr),
+            Auth::new(self.is_passwordless()),
             self.replica.memory(),
-            stats,
-            access,
+            self.stats.clone(),
+            self.access.clone(),
             ConnectionMemory::new(self.client_memory.clone()),
             self.tracking.clone(),
         );
-        connection.redirects.set(self.redirects_by_default());
+        connection.modes.redirects.set(self.redirects_by_default());
         self.connections.borrow_mut().insert(id, Rc::downgrade(&connection));
         connection
     }
 
     /// The view of shard 0, with the addresses that this client can use: a TLS client gets TLS ports.
     pub(crate) fn view_for(&self, connection: &Connection) -> RaftView {
-        self.view_of_shard(0, connection.is_tls.get())
+        self.view_of_shard(0, connection.peer.is_tls.get())
     }
 
     /// Like [`Self::view_for`], for any shard. Witnesses are hidden from clients, and so is the standby region outside of it.
@@ -477,11 +472,7 @@ impl Node {
     }
 
     pub(crate) fn closed(&self, connection: &Connection) {
-        let c = &self.counters;
-        c.commands.set(c.commands.get() + connection.commands.get());
-        c.errors.set(c.errors.get() + connection.errors.get());
-        c.bytes_in.set(c.bytes_in.get() + connection.bytes_in.get());
-        c.bytes_out.set(c.bytes_out.get() + connection.bytes_out.get());
+        self.counters.closed.add(&connection.traffic);
         self.connections.borrow_mut().remove(&connection.id);
         self.channels.remove_client(connection);
         self.tracking.disable(connection);
@@ -537,13 +528,15 @@ impl Node {
     pub(crate) fn totals(&self) -> NodeTotals {
         let (c, integrity) = (&self.counters, self.replica.consensus().identity().integrity());
         let comparisons = integrity.comparisons();
+        let traffic = c.closed.clone();
+        self.clients().iter().for_each(|client| traffic.add(&client.traffic));
         let mut t = NodeTotals {
             accepted: c.accepted.get(),
             rejected: c.rejected.get(),
-            commands: c.commands.get(),
-            errors: c.errors.get(),
-            bytes_in: c.bytes_in.get(),
-            bytes_out: c.bytes_out.get(),
+            commands: traffic.commands.get(),
+            errors: traffic.errors.get(),
+            bytes_in: traffic.bytes_in.get(),
+            bytes_out: traffic.bytes_out.get(),
             overloaded: c.overloaded.get(),
             usage: self.shards.usage() + self.gateway.txn_state.usage(),
             stats: self.shards.stats(),
@@ -555,12 +548,6 @@ impl Node {
             diverged_shards: comparisons.diverged.len(),
         };
         self.stats.add_io_threads_to(&mut t);
-        for c in self.clients() {
-            t.commands += c.commands.get();
-            t.errors += c.errors.get();
-            t.bytes_in += c.bytes_in.get();
-            t.bytes_out += c.bytes_out.get();
-        }
         t
     }
 
@@ -572,7 +559,7 @@ impl Node {
         };
         // A loading node that knows of no password replies LOADING. Its sessions skip large requests unread.
         let open = self.known_users().is_none_or(|users| users.allows_anonymous());
-        if open || connection.authenticated.get() { limits } else { limits.unauthenticated() }
+        if open || connection.auth.authenticated.get() { limits } else { limits.unauthenticated() }
     }
 
     /// Runs once per second: frees idle buffers, and closes connections that exceed `timeout` or their output buffer limits.
@@ -582,11 +569,11 @@ impl Node {
         let limits = self.config.client_output_buffer_limit();
         let exceeds = |bytes: usize, limit: u64| limit > 0 && bytes as u64 > limit;
         for c in self.clients() {
-            let (waiting, class) = (c.output_bytes(), c.class());
+            let (waiting, class) = (c.output.bytes(), c.class());
             let limit = class.limit(&limits);
-            let is_quiet = c.pending.get() == 0 && waiting == 0 && !c.is_waiting.get();
+            let is_quiet = c.in_flight.is_empty() && waiting == 0 && !c.blocking.is_waiting.get();
             if is_quiet
-                && c.buffered.get() == 0
+                && c.input.buffered.get() == 0
                 && c.memory.input.get() > 0
                 && c.last_active.get().elapsed() > FREE_BUFFERS_AFTER
             {
@@ -595,9 +582,7 @@ impl Node {
             }
             let is_idle = is_quiet && class != Class::PubSub;
             let silent = silence > Duration::ZERO && is_idle && c.last_active.get().elapsed() > silence;
-            let since = exceeds(waiting, limit.soft_bytes)
-                .then(|| c.over_soft_limit.get().unwrap_or_else(Instant::now));
-            c.over_soft_limit.set(since);
+            let since = c.output.over_soft_limit_since(exceeds(waiting, limit.soft_bytes));
             let unread =
                 exceeds(waiting, limit.hard_bytes) || since.is_some_and(|since| since.elapsed() > limit.soft);
             if silent || unread {
@@ -657,13 +642,14 @@ impl Node {
     /// Called during apply, so it must not borrow the replica.
     pub(crate) fn users_changed(&self, before: &Acl, now: &Acl) {
         for connection in self.clients() {
-            if connection.early_login.borrow().is_some() {
+            if connection.auth.early_login.borrow().is_some() {
                 // This login is revalidated when the node has caught up.
                 continue;
             }
-            let number = connection.user.get();
+            let number = connection.auth.user.get();
             // A cluster that becomes a region takes over the users of the primary region, whose numbers stand for other names.
-            let user = now.by_number(number).filter(|user| *user.name() == *connection.user_name.borrow());
+            let user =
+                now.by_number(number).filter(|user| *user.name() == *connection.auth.user_name.borrow());
             let is_same = |user| before.by_number(number).is_some_and(|old: &Arc<_>| Arc::ptr_eq(old, user));
             if user.is_some_and(|user| user.is_unrestricted() || is_same(user)) {
                 continue;
@@ -682,7 +668,7 @@ impl Node {
 
     /// The replica of a connection's commands in flight, or of its last ones.
     pub(crate) fn replica_of(&self, connection: &Connection) -> &Replica {
-        match connection.shard.get() {
+        match connection.in_flight.shard.get() {
             0 => &self.replica,
             shard => &self.shards.opened()[shard],
         }
@@ -693,7 +679,7 @@ impl Node {
     /// With several shards these are this node's applied indexes. They cover the acknowledged writes, and the locks of transactions that
     /// participants have yet to commit.
     pub(crate) fn written_by(&self, connection: &Connection) -> Vec<u64> {
-        match (connection.written.get(), self.shards.all()) {
+        match (connection.position.written.get(), self.shards.all()) {
             (0, _) => vec![0],
             (written, [_]) => vec![written],
             (_, all) => all.iter().map(|shard| shard.with_keyspace(|k| k.index())).collect(),
@@ -725,7 +711,7 @@ impl Node {
         if self.is_cluster_mode(by) {
             return self.topology(false).is_primary();
         }
-        by.is_proxied.get()
+        by.peer.is_proxied.get()
             || !self.lacks_quorum(0)
                 && (self.config.announce_role() == AnnounceRole::Master || self.cluster.view().is_leader)
     }

@@ -38,7 +38,7 @@ fn slots_of(shards: &ShardFilter) -> Option<Rc<SlotSet>> {
 }
 
 fn add_slots(connection: &Connection, more: &Rc<SlotSet>) {
-    match &mut *connection.primary_slots.borrow_mut() {
+    match &mut *connection.modes.primary_slots.borrow_mut() {
         Some(slots) if slots == more => {}
         Some(slots) => Rc::make_mut(slots).insert_all(more),
         none => *none = Some(more.clone()),
@@ -48,10 +48,10 @@ fn add_slots(connection: &Connection, more: &Rc<SlotSet>) {
 impl Node {
     /// READONLY and READWRITE.
     pub(crate) fn set_readonly(&self, connection: &Connection, is_readonly: bool) {
-        connection.readonly.set(is_readonly);
-        connection.primary_slots.take();
+        connection.modes.readonly.set(is_readonly);
+        connection.modes.primary_slots.take();
         // A proxy chooses followers on purpose.
-        if is_readonly && !connection.is_proxied.get() {
+        if is_readonly && !connection.peer.is_proxied.get() {
             let PrimarySlots { slots, stand_in, .. } = &self.primary_slots;
             let stand_in = stand_in.borrow().clone().filter(|(_, at)| at.elapsed() < STAND_IN_GRACE);
             for slots in slots.borrow().iter().chain(stand_in.iter().map(|(slots, _)| slots)) {
@@ -87,7 +87,8 @@ impl Node {
     }
 
     fn add_to_readonly_clients(&self, slots: &Rc<SlotSet>) {
-        let clients = self.clients().into_iter().filter(|c| c.readonly.get() && !c.is_proxied.get());
+        let clients =
+            self.clients().into_iter().filter(|c| c.modes.readonly.get() && !c.peer.is_proxied.get());
         clients.for_each(|c| add_slots(&c, slots));
     }
 }

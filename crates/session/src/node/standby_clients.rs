@@ -60,7 +60,7 @@ fn setting(ip: IpAddr) -> Vec<u8> {
 }
 
 fn ip_of(c: &Connection) -> Option<IpAddr> {
-    c.tcp_addr().filter(|_| !c.is_proxied.get()).map(|addr| addr.ip().to_canonical())
+    c.peer.tcp_addr().filter(|_| !c.peer.is_proxied.get()).map(|addr| addr.ip().to_canonical())
 }
 
 impl Node {
@@ -85,7 +85,7 @@ impl Node {
                 && !liveness.is_down(*id)
                 && ip_of(c).is_some_and(|ip| self.standby_clients.is_client_of(ip, &member.region))
         });
-        if c.is_tls.get() {
+        if c.peer.is_tls.get() {
             members.iter_mut().for_each(|(id, member)| self.use_tls_address(*id, member));
         }
         members

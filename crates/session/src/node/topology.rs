@@ -40,7 +40,7 @@ impl Node {
 
     /// Whether a connection sees this node as a node of Redis Cluster.
     pub(crate) fn is_cluster_mode(&self, connection: &Connection) -> bool {
-        connection.redirects.get() && self.config.cluster_enabled()
+        connection.modes.redirects.get() && self.config.cluster_enabled()
     }
 
     /// The current topology, with TLS addresses if `is_tls`. May be called during apply.

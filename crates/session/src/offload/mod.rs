@@ -98,9 +98,9 @@ impl Waiting {
 /// The I/O thread that an idle connection should move to, if any, with the rules to start with. `streak` is as in [`IoThreads`].
 pub(crate) fn destination(state: &State, decoder: &Decoder, streak: u32) -> Option<(usize, Rules)> {
     let (threads, c) = (state.node.process.io_threads.as_ref()?, &state.connection);
-    let is_idle = c.pending.get() == 0
-        && c.output_bytes() == 0
-        && !c.input_closed.get()
+    let is_idle = c.in_flight.is_empty()
+        && c.output.bytes() == 0
+        && !c.input.is_closed()
         && decoder.unparsed().is_some_and(<[u8]>::is_empty);
     let rules = rules_of(state).filter(|_| is_idle && streak > 0)?;
     Some((threads.destination(streak, state.node.connected())?, rules))
@@ -110,11 +110,11 @@ pub(crate) fn destination(state: &State, decoder: &Decoder, streak: u32) -> Opti
 fn rules_of(state: &State) -> Option<Rules> {
     let c = &state.connection;
     // With a shard table, READONLY has a different meaning for each slot (R138).
-    let depends_on_slot = c.readonly.get() && state.node.shards.table().is_some();
+    let depends_on_slot = c.modes.readonly.get() && state.node.shards.table().is_some();
     let is_special = depends_on_slot
         || state.node.stats.hot_keys.is_active()
-        || c.no_touch.get()
-        || c.wants_previews.get()
+        || c.modes.no_touch.get()
+        || c.modes.wants_previews.get()
         || c.relay.has_input()
         || c.exceeds_hard_limit(OUTPUT_BYTES_MAX);
     state.fast_path_rules().filter(|_| !is_special)
@@ -133,8 +133,13 @@ pub(crate) async fn serve(
         (mpsc::unbounded_channel(), mpsc::unbounded_channel());
     let (keyspace, stats) = (node.replica.keyspace_reader(), node.stats.of_io_thread(thread));
     let task = ConnectionTask::new(stream, (session, from_session), keyspace, stats);
-    let buffers =
-        Box::new(Buffers { input, run: Run::default(), rules, window: c.next_window(), output: Vec::new() });
+    let buffers = Box::new(Buffers {
+        input,
+        run: Run::default(),
+        rules,
+        window: c.in_flight.next_window(),
+        output: Vec::new(),
+    });
     threads.spawn(thread, Box::new(move || Box::pin(task.run(buffers))));
     let waiting = Rc::new(Waiting { buffers: Cell::new(None), thread: to_thread });
     let mut session =
@@ -215,8 +220,8 @@ impl Offloaded<'_> {
     fn permit_reads(&self, count: usize, is_ping: bool) {
         let (node, c) = (&self.state.node, &self.state.connection);
         let permit = Permit::new(node, c.protocol.get());
-        let is_primary = || node.leads() || c.primary_slots.borrow().is_some();
-        let is_local = c.readonly.get() && !(is_primary() && node.cluster.can_serve_reads());
+        let is_primary = || node.leads() || c.modes.primary_slots.borrow().is_some();
+        let is_local = c.modes.readonly.get() && !(is_primary() && node.cluster.can_serve_reads());
         if is_ping || is_local || is_injected(Bug::IoThreadSkipsReadIndex) {
             return self.waiting.answer(Answer::Read(permit));
         }
@@ -228,19 +233,19 @@ impl Offloaded<'_> {
     /// Passes on the replies to a run of writes, or recalls the connection for anything else that has woken its session.
     fn on_wake(&mut self) {
         let c = &self.state.connection;
-        let output = c.output_bytes();
+        let output = c.output.bytes();
         if c.closing.get() || output > if self.is_writing { OUTPUT_BYTES_MAX } else { 0 } {
             return self.recall();
         }
-        if self.is_writing && c.pending.get() == 0 {
+        if self.is_writing && c.in_flight.is_empty() {
             self.is_writing = false;
             let mut buffers = self.waiting.buffers.take().expect("the writes wait");
             if is_injected(Bug::ReturnedWritesRepeat) {
                 buffers.input.consume(buffers.run.bytes);
             }
-            std::mem::swap(&mut buffers.output, &mut c.out.borrow_mut());
-            buffers.window = c.next_window();
-            c.charge_output(0);
+            std::mem::swap(&mut buffers.output, &mut c.output.buffer.borrow_mut());
+            buffers.window = c.in_flight.next_window();
+            c.output.charge(0);
             c.account_memory(0);
             self.waiting.buffers.set(Some(buffers));
             self.waiting.answer(Answer::Replied);
@@ -270,7 +275,7 @@ impl Offloaded<'_> {
         let mut stream = stream?;
         // If this fails, the I/O thread keeps delivering the socket's readiness events.
         let _ = stream.reregister();
-        crate::connection::output::send_first(c, output);
+        c.output.send_first(output);
         Ok((stream, input))
     }
 }

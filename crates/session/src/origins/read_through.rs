@@ -70,7 +70,7 @@ pub(super) async fn read(
     let (mut begun, mut fetched) = (None, BTreeMap::new());
     for _ in 0..TRIES {
         let answer = Call::read_for(connection, node.shards.with_key(line[1]), &line).answer().await?;
-        connection.seen.set(answer.index);
+        connection.position.seen.set(answer.index);
         // A fetch that starts after this index reflects every write acknowledged before this command arrived.
         let begun = *begun.get_or_insert(applied(node).unwrap_or(answer.index));
         let (head, elements) = elements(&answer.bytes);

@@ -45,8 +45,8 @@ pub(super) async fn write(
     };
     let mut lookups = vec![find_jobs(shard)];
     let answer = call.answer().await?;
-    connection.seen.set(answer.index);
-    connection.written.set(answer.index);
+    connection.position.seen.set(answer.index);
+    connection.position.written.set(answer.index);
     if let Some(origins) = node.origins.as_ref().filter(|_| node.shards.is_multi_shard()) {
         // With several shards, also check each queue's shard, after the commit at that participant.
         let queues: BTreeSet<_> = keys_of(&line).filter_map(|key| origins.of(key)).map(queue_of).collect();

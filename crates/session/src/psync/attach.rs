@@ -122,7 +122,7 @@ fn begin(
     if !redis_replicas.is_streaming.replace(true) {
         spawn_local(stream_changes(node.clone()));
     }
-    tracing::info!(addr = connection.addr, "starting a full sync of a Redis replica");
+    tracing::info!(addr = connection.peer.addr, "starting a full sync of a Redis replica");
     Ok((redis_replica, [(); 2].map(|()| node.replica.with_keyspace(RdbFile::new))))
 }
 
@@ -201,7 +201,7 @@ async fn write(
 async fn send_throttled(connection: &Connection, bytes: &[u8]) -> Result<(), String> {
     for piece in bytes.chunks(AHEAD_BYTES) {
         let since = Instant::now();
-        while connection.output_bytes() > AHEAD_BYTES {
+        while connection.output.bytes() > AHEAD_BYTES {
             if since.elapsed() > STALL_TIMEOUT {
                 return Err("it stopped reading its RDB file".to_owned());
             }

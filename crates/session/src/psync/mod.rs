@@ -54,7 +54,7 @@ impl RedisReplica {
     fn warn_incomplete(&self) {
         if !self.is_incomplete.replace(true) {
             tracing::warn!(
-                addr = self.connection.addr,
+                addr = self.connection.peer.addr,
                 "a Redis replica does not get locks, work queues, or the XCFGSET settings and IDMP producers of streams"
             );
         }
@@ -69,7 +69,7 @@ impl RedisReplica {
         let is_taken = match &mut *self.waiting.borrow_mut() {
             Some((waiting, charge)) => (fits(waiting.len()) && charge.try_set(waiting.len() + bytes.len()))
                 .then(|| waiting.extend_from_slice(bytes)),
-            None => fits(self.connection.output_bytes()).then(|| self.connection.push(bytes)),
+            None => fits(self.connection.output.bytes()).then(|| self.connection.push(bytes)),
         };
         if is_taken.is_none() {
             self.disconnect(&"its unsent changes exceed client-output-buffer-limit or queue-memory-limit");
@@ -78,7 +78,7 @@ impl RedisReplica {
 
     /// Sends the next part of what was buffered during the full synchronization.
     fn catch_up(&self) {
-        if !self.has_rdb.get() || self.connection.output_bytes() > attach::AHEAD_BYTES {
+        if !self.has_rdb.get() || self.connection.output.bytes() > attach::AHEAD_BYTES {
             return;
         }
         let deadlines = self.timed.borrow_mut().next_commands();
@@ -92,7 +92,7 @@ impl RedisReplica {
 
     fn disconnect(&self, why: &dyn Display) {
         if !self.connection.closing.get() {
-            tracing::warn!(addr = self.connection.addr, %why, "disconnecting a Redis replica");
+            tracing::warn!(addr = self.connection.peer.addr, %why, "disconnecting a Redis replica");
             self.connection.close();
         }
     }
@@ -117,7 +117,8 @@ impl RedisReplicas {
         let all = self.all.borrow();
         let _ = write!(out, "quorate_mirrors:{}\r\n", all.len());
         for (n, redis_replica) in all.iter().enumerate() {
-            let (addr, port) = (&redis_replica.connection.addr, redis_replica.connection.replconf.get().port);
+            let (addr, port) =
+                (&redis_replica.connection.peer.addr, redis_replica.connection.replconf.get().port);
             let state = if redis_replica.waiting.borrow().is_some() { "copying" } else { "online" };
             let (offset, confirmed) = (redis_replica.offset.get(), redis_replica.confirmed.get());
             let behind = offset.saturating_sub(confirmed);
@@ -157,7 +158,7 @@ fn send_changes(node: &Node) {
     let bytes = changes.and_then(|changes| merge.advance(changes));
     let limit = node.config.client_output_buffer_limit().replica.hard_bytes;
     for redis_replica in all.iter() {
-        let (user, name) = (redis_replica.connection.user.get(), redis_replica.command.name.as_bytes());
+        let (user, name) = (redis_replica.connection.auth.user.get(), redis_replica.command.name.as_bytes());
         match &bytes {
             _ if node.access.check(user, redis_replica.command, &[name]).is_err() => {
                 redis_replica.disconnect(&"its user no longer has the ACL permission to replicate")

@@ -413,7 +413,7 @@ impl Channels {
     /// it goes either to the TLS clients or to the others.
     pub(crate) fn publish_sentinel_event(&self, channel: &[u8], message: &[u8], over_tls: bool) {
         let is_meant = |pattern: &[u8]| self.sentinels_asked.get() || pattern != b"*";
-        self.deliver_filtered(channel, message, false, is_meant, |c| c.is_tls.get() == over_tls);
+        self.deliver_filtered(channel, message, false, is_meant, |c| c.peer.is_tls.get() == over_tls);
     }
 
     /// Delivers a message to the local subscribers, and returns their number.
@@ -455,7 +455,7 @@ impl Channels {
     pub(crate) fn notify_keyspace_event(&self, db: usize, event: &str, key: &[u8], on: NotifyFlags) {
         let is_own = self.own_shards.borrow().as_ref().is_none_or(|own| own.has_key(key));
         let deliver = |channel: &[u8], message: &[u8]| {
-            self.deliver_filtered(channel, message, false, |_| true, |c| is_own || !c.redirects.get());
+            self.deliver_filtered(channel, message, false, |_| true, |c| is_own || !c.modes.redirects.get());
         };
         if on.contains(NotifyFlags::KEYSPACE) {
             let channel = [format!("__keyspace@{db}__:").as_bytes(), key].concat();

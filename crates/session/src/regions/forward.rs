@@ -88,9 +88,9 @@ impl Forwarding {
         command: Forwarded,
         watching: Watching,
     ) {
-        client.lane.set(Lane::Reads);
+        client.in_flight.lane.set(Lane::Reads);
         client.begin_command();
-        client.pending.set(client.pending.get() + 1);
+        client.in_flight.add(1);
         self.may_block.set(command.may_block);
         self.waiting.borrow_mut().push_back(command);
         if self.region.replace(Some(to.0)).is_none() {
@@ -154,7 +154,7 @@ impl Forwarding {
                     };
                     let error =
                         CommandError::new(format!("{outcome}: region {name} does not answer ({error})"));
-                    client.write_reply(client.seen.get(), &mut |reply| reply.error(&error));
+                    client.write_reply(client.position.seen.get(), &mut |reply| reply.error(&error));
                 }
             }
         }
@@ -196,7 +196,7 @@ async fn relay(
         if uses_copies { written } else { 0 },
     ];
     let (mut request, user, numbers) =
-        (Vec::new(), client.user_name.borrow().clone(), numbers.map(|number| number.to_string()));
+        (Vec::new(), client.auth.user_name.borrow().clone(), numbers.map(|number| number.to_string()));
     put_request(
         &mut request,
         &[&[&b"AS"[..], &user][..], &numbers.each_ref().map(String::as_bytes)].concat(),
@@ -257,7 +257,7 @@ async fn relay(
 
 /// Appends the request that names the client, if the home needs it. Returns whether it does.
 fn put_client(request: &mut Vec<u8>, client: &Connection, link: &mut Link) -> bool {
-    let named = (client.client_addr(), client.wants_previews.get());
+    let named = (client.client_addr(), client.modes.wants_previews.get());
     let is_needed = link.names_clients && link.client.as_ref() != Some(&named);
     if is_needed {
         put_request(request, &[b"FOR", named.0.as_bytes(), if named.1 { b"1" } else { b"0" }]);

@@ -30,7 +30,7 @@ impl Monitors {
 
     /// Puts a connection into MONITOR mode.
     pub(crate) fn add(&self, connection: &Rc<Connection>) {
-        if !connection.monitors.replace(true) {
+        if !connection.modes.monitors.replace(true) {
             self.connections.borrow_mut().push(Rc::downgrade(connection));
             self.is_active.set(true);
         }
@@ -38,13 +38,13 @@ impl Monitors {
 
     /// Takes a connection out of MONITOR mode.
     pub(crate) fn remove(&self, connection: &Connection) {
-        connection.monitors.set(false);
+        connection.modes.monitors.set(false);
         self.clean();
     }
 
     fn clean(&self) {
         let mut connections = self.connections.borrow_mut();
-        connections.retain(|c| c.upgrade().is_some_and(|c| c.monitors.get() && !c.closing.get()));
+        connections.retain(|c| c.upgrade().is_some_and(|c| c.modes.monitors.get() && !c.closing.get()));
         self.is_active.set(!connections.is_empty());
     }
 
