@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_keyspace::command::{Flags, Handler, resolve};
+use quorate_keyspace::command::{Control, Flags, Handler, Props, control_of, resolve};
 use quorate_keyspace::{keys_of, slot};
 
 /// The class of a command, which decides how it is routed and whether it can be retried.
@@ -43,7 +43,7 @@ impl Kind {
             let is = |name: &[u8]| args[0].eq_ignore_ascii_case(name);
             return match () {
                 // A refused EXEC ends its transaction, too.
-                () if is(b"exec") => Self::Exec,
+                () if control_of(args[0]) == Control::Exec => Self::Exec,
                 () if is(b"post") || is(b"host:") => Self::Http,
                 () => Self::Unknown,
             };
@@ -56,21 +56,18 @@ impl Kind {
             Handler::Write(_) => return Self::Write,
             _ => {}
         }
-        match command.name {
-            "multi" => Self::Multi,
-            "exec" => Self::Exec,
-            "discard" => Self::Discard,
-            "watch" => Self::Watch,
-            "unwatch" => Self::Unwatch,
-            "ping" | "echo" | "time" | "info" => Self::NoData,
-            "wait" | "waitaof" => Self::Blocking,
-            "auth" | "hello" | "select" | "reset" | "client|setname" | "client|setinfo"
-            | "client|no-evict" | "client|no-touch" => Self::SetsState,
-            "readonly" | "readwrite" => Self::ReadOnly(command.name == "readonly"),
-            "quorate|redirect" | "client|maint_notifications" => Self::Redirect,
-            "monitor" | "client|reply" | "client|tracking" | "quorate|backup" | "sync" | "psync"
-            | "quorate|link" | "quorate|snapshot" | "replconf" | "quit" | "shutdown" => Self::Pins,
-            name if name.ends_with("subscribe") => Self::Pins,
+        match command.control {
+            Control::Multi => Self::Multi,
+            Control::Exec => Self::Exec,
+            Control::Discard => Self::Discard,
+            Control::Watch => Self::Watch,
+            Control::Unwatch => Self::Unwatch,
+            Control::ReadOnly(is_on) => Self::ReadOnly(is_on),
+            _ if command.has(Props::NO_DATA) => Self::NoData,
+            _ if command.has(Props::WAITS) => Self::Blocking,
+            _ if command.has(Props::SETS_STATE) => Self::SetsState,
+            _ if command.has(Props::NAMES_NODES) => Self::Redirect,
+            _ if command.has(Props::PINS) => Self::Pins,
             _ if command.flags.contains(Flags::READONLY) => Self::OtherRead,
             _ => Self::Write,
         }

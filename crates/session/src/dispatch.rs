@@ -34,7 +34,7 @@ use std::sync::Arc;
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::acl::Denied;
 use quorate_keyspace::command::admission::{DEBUG_NOT_ALLOWED, Refusal, Route};
-use quorate_keyspace::command::{self, Command, Flags, Handler};
+use quorate_keyspace::command::{self, Command, Control, Flags, Handler, Props, control_of, has_props};
 use quorate_keyspace::{CallContext, CommandError, FinishedCommand, Keyspace, Meter, Reply, ShardSet};
 use quorate_replica::{Client, Failure, Replica, Transaction};
 
@@ -201,12 +201,12 @@ impl State {
         self.dispatching = resolved.as_ref().ok().copied().or_else(|| command::named(args));
         let command = match resolved {
             Ok(command) => command,
-            Err(error) if args[0].eq_ignore_ascii_case(b"exec") => return self.refuse_exec(&error),
+            Err(error) if control_of(args[0]) == Control::Exec => return self.refuse_exec(&error),
             Err(_) if is_http(args[0]) => {
                 c.close();
                 return Dispatch::Done;
             }
-            Err(_) if args[0].eq_ignore_ascii_case(b"debug") && args.len() > 1 && !self.may_debug() => {
+            Err(_) if has_props(args[0], Props::DEBUG) && args.len() > 1 && !self.may_debug() => {
                 return self.refuse(&DEBUG_NOT_ALLOWED);
             }
             Err(error) => return self.refuse(&error),
@@ -231,7 +231,7 @@ impl State {
         if let Some(refused) = self.check_state(command, args) {
             return refused;
         }
-        if self.node.is_paused(|| self.may_change(command, args)) && !is_exempt_from_pause(command) {
+        if self.node.is_paused(|| self.may_change(command, args)) && !command.has(Props::IGNORES_PAUSE) {
             return Dispatch::WhenResumed;
         }
         if self.connection.modes.redirects.get()
@@ -240,7 +240,7 @@ impl State {
         {
             return dispatched;
         }
-        if self.queue.is_some() && !runs_within_multi(command) {
+        if self.queue.is_some() && !command.has(Props::NOT_QUEUED) {
             self.node.sample(args);
             return self.enqueue(command, args);
         }
@@ -278,7 +278,7 @@ impl State {
         if self.node.is_witness && !runs_on_witness(command, args) {
             return Some(self.refuse(&WITNESS));
         }
-        if c.is_resp2_subscriber() && !runs_while_subscribed(command) {
+        if c.is_resp2_subscriber() && !command.has(Props::WHILE_SUBSCRIBED) {
             let name = command.name;
             return Some(self.refuse(&CommandError::new(format!(
                 "ERR Can't execute '{name}': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this \
@@ -319,8 +319,8 @@ impl State {
             return Some(self.refuse(&error));
         }
         let writes = command.flags.contains(Flags::WRITE)
-            || command.name == "exec" && self.queue.as_ref().is_some_and(|queue| queue.writes);
-        let runs = || matches!(command.name, "eval" | "evalsha" | "fcall");
+            || command.control == Control::Exec && self.queue.as_ref().is_some_and(|queue| queue.writes);
+        let runs = || command.writing_script().is_some();
         // A script without declared flags may run as long as it only reads. Apply refuses its writes, but does not know the memory of a
         // checkpoint.
         let may_write = || {
@@ -383,9 +383,11 @@ impl State {
             let is_idle = self.connection.in_flight.is_empty();
             return if is_idle { Dispatch::Async(future) } else { Dispatch::WhenIdle };
         }
-        match command.name {
-            "multi" | "discard" | "exec" | "unwatch" => self.current = Some((command, Vec::new())),
-            "select" => self.current = Some((command, owned(args))),
+        match command.control {
+            Control::Multi | Control::Discard | Control::Exec | Control::Unwatch => {
+                self.current = Some((command, Vec::new()))
+            }
+            Control::Select => self.current = Some((command, owned(args))),
             _ => {}
         }
         let dispatched = match command.handler {
@@ -421,7 +423,7 @@ impl State {
 
     /// CLIENT CACHING applies only to the next command or transaction.
     fn end_caching(&self, command: &Command) {
-        if self.queue.is_none() && command.name != "client|caching" {
+        if self.queue.is_none() && command.control != Control::Caching {
             self.reset_caching();
         }
     }
@@ -455,8 +457,8 @@ impl State {
 
     /// Whether CLIENT PAUSE WRITE applies to this command.
     fn may_change(&self, command: &Command, args: &[&[u8]]) -> bool {
-        match command.name {
-            "exec" => self.queue.as_ref().is_some_and(|queue| queue.writes),
+        match command.control {
+            Control::Exec => self.queue.as_ref().is_some_and(|queue| queue.writes),
             _ => self.node.replica.with_keyspace(|k| k.may_write(command, args)),
         }
     }
@@ -612,7 +614,7 @@ impl State {
                 };
                 if is_on_executor { c.reply(run) } else { is_done = c.try_short_reply(run) }
             };
-            match c.modes.no_touch.get() && !args[0].eq_ignore_ascii_case(b"touch") {
+            match c.modes.no_touch.get() && !has_props(args[0], Props::TOUCHES) {
                 true => k.without_touch(read),
                 false => read(),
             }
@@ -722,7 +724,7 @@ impl State {
 
     /// Refuses a command. If it is EXEC, also discards the transaction.
     fn refuse_or_abort(&mut self, command: &Command, error: &CommandError) -> Dispatch {
-        if command.name == "exec" { self.refuse_exec(error) } else { self.refuse(error) }
+        if command.control == Control::Exec { self.refuse_exec(error) } else { self.refuse(error) }
     }
 
     fn count_rejected(&mut self) {
@@ -746,7 +748,7 @@ impl State {
     /// Executes a command that accesses no keys, and replies in order.
     fn connection_command(&self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
         let owned = owned(args);
-        if command.name == "select" {
+        if command.control == Control::Select {
             return self.select(args);
         }
         let (node, db) = (self.node.clone(), self.connection.db.get());
@@ -772,15 +774,15 @@ impl State {
     }
 
     fn session_command(&mut self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
-        match command.name {
-            "multi" => self.multi(),
-            "discard" => {
+        match command.control {
+            Control::Multi => self.multi(),
+            Control::Discard => {
                 self.replayed.clear();
                 self.discard()
             }
-            "exec" => self.exec(),
-            "watch" => self.watch(args),
-            "unwatch" => {
+            Control::Exec => self.exec(),
+            Control::Watch => self.watch(args),
+            Control::Unwatch => {
                 self.unwatch_in_order();
                 self.reply_in_order(|_, reply| reply.ok());
                 Dispatch::Done
@@ -793,9 +795,11 @@ impl State {
             {
                 Dispatch::Soon
             }
-            "ping" => self.ping_as_subscriber(args),
-            "reset" if self.connection.subscriptions.borrow().len_of_all() > 0 => Dispatch::WhenUnsubscribed,
-            "reset" => {
+            Control::Ping => self.ping_as_subscriber(args),
+            Control::Reset if self.connection.subscriptions.borrow().len_of_all() > 0 => {
+                Dispatch::WhenUnsubscribed
+            }
+            Control::Reset => {
                 let begun = self.node.stats.restart_timer();
                 self.queue = None;
                 self.replayed.clear();
@@ -872,41 +876,21 @@ fn parse_db(arg: &[u8], databases: usize) -> Result<usize, CommandError> {
     usize::try_from(n).ok().filter(|n| *n < databases).ok_or(CommandError::DB_OUT_OF_RANGE)
 }
 
-/// Whether a command is executed rather than queued within MULTI.
-fn runs_within_multi(command: &Command) -> bool {
-    matches!(command.name, "multi" | "exec" | "discard" | "watch" | "quit" | "reset")
-}
-
 /// Whether a command is AUTH, or HELLO with AUTH.
 fn authenticates(command: &Command, args: &[&[u8]]) -> bool {
     let says_auth = || args.iter().skip(1).any(|word| word.eq_ignore_ascii_case(b"auth"));
-    command.name == "auth" || command.name == "hello" && says_auth()
+    command.control == Control::Auth || command.control == Control::Hello && says_auth()
 }
 
 /// Whether a command is allowed before the node has caught up: it neither depends on data nor changes anything.
 fn runs_while_loading(command: &Command, args: &[&[u8]]) -> bool {
-    let lists_nodes = args.get(2).is_some_and(|word| word.eq_ignore_ascii_case(b"list"));
-    matches!(command.name, "info" | "quorate|recover" | "quorate|region" | "quorate|status" | "role")
-        || (command.name == "quorate|node" && lists_nodes)
-        || command.name.starts_with("command")
+    command.has(Props::WHILE_LOADING)
+        || command.has(Props::REPORTS_WHILE_LOADING) && command.only_reports.is_some_and(|only| only(args))
 }
 
 /// Whether a command is allowed on a witness: it concerns only the node itself.
 fn runs_on_witness(command: &Command, args: &[&[u8]]) -> bool {
     runs_while_loading(command, args)
         || command.flags.contains(Flags::NO_AUTH)
-        || command.name.starts_with("client|")
-        || matches!(command.name, "ping" | "time" | "config|get" | "shutdown")
-}
-
-/// Whether a command is allowed in RESP2 subscriber mode.
-fn runs_while_subscribed(command: &Command) -> bool {
-    commands::pubsub::replies_with_pushes(command.name) || matches!(command.name, "ping" | "quit" | "reset")
-}
-
-/// Clients must be able to end CLIENT PAUSE, and operators to inspect the node during it.
-fn is_exempt_from_pause(command: &Command) -> bool {
-    command.name.starts_with("client|")
-        || command.name.starts_with("quorate|")
-        || matches!(command.name, "auth" | "hello" | "quit" | "reset" | "info")
+        || command.has(Props::ON_WITNESS)
 }

@@ -20,7 +20,7 @@ use std::rc::Rc;
 use quorate_cluster::config::{Origin, WritePolicy};
 use quorate_env::BoxFuture;
 use quorate_keyspace::CommandError;
-use quorate_keyspace::command::{self, Command, Flags, Handler};
+use quorate_keyspace::command::{self, Command, Flags, Handler, Nested, Props};
 use quorate_replica::Replica;
 use tokio::sync::{Notify, Semaphore};
 
@@ -122,12 +122,12 @@ impl Origins {
     ) -> Option<CacheMode> {
         let mut keys = args.iter().skip(1);
         let (command, args) = match args {
-            [_, _, _, line @ ..] if command.name == "once" => (command::resolve(line).ok()?, line),
+            [_, _, _, line @ ..] if command.nested == Nested::Once => (command::resolve(line).ok()?, line),
             _ => (command, args),
         };
         match command.handler {
             _ if db != DB => None,
-            Handler::Read(_) if matches!(command.name, "get" | "mget") => {
+            Handler::Read(_) if command.has(Props::READS_THROUGH) => {
                 keys.any(|key| self.of(key).is_some() && !is_enough(key)).then_some(CacheMode::ReadThrough)
             }
             // Writes by scripts have no reply of their own that could wait for the origin.
@@ -136,8 +136,7 @@ impl Origins {
                 let positions = command.key_positions(args).unwrap_or_default();
                 let is_write_through =
                     |at: &usize| self.of(args[*at]).is_some_and(|o| o.writes == WritePolicy::Through);
-                let is_claim =
-                    command.may_block(args) || matches!(command.name, "lock" | "getlease" | "qpop");
+                let is_claim = command.may_block(args) || command.has(Props::ISSUES_TOKEN);
                 (positions.iter().any(is_write_through) && !is_claim).then_some(CacheMode::WriteThrough)
             }
             _ => None,

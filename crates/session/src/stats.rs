@@ -69,15 +69,7 @@ pub fn audit(user: &[u8], client: &dyn std::fmt::Display, line: &str, outcome: &
 }
 
 fn audit_client(connection: &Connection, metered: &FinishedCommand<'_>) {
-    // These forms change nothing, and monitoring tools repeat them.
-    let is = |name: &str, form: &[u8]| {
-        metered.command.name == name
-            && metered.args.get(2).is_some_and(|word| word.eq_ignore_ascii_case(form))
-    };
-    let reads_regions = metered.command.name == "quorate|region"
-        && (metered.args.len() < 4 && !is("quorate|region", b"leave")
-            || [&b"wait"[..], b"conflicts"].iter().any(|form| is("quorate|region", form)));
-    if is("quorate|node", b"list") || is("quorate|rebalance", b"status") || reads_regions {
+    if metered.command.only_reports.is_some_and(|only| only(metered.args)) {
         return;
     }
     let (line, outcome) = audit_line(metered.command, metered.args, metered.error, is_redacted);

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_env::{Instant, clock};
 use quorate_keyspace::acl::NODE_USER;
-use quorate_keyspace::command::resolve;
+use quorate_keyspace::command::{Props, resolve};
 use quorate_keyspace::{BlockedCommand, CommandError, Element, Keyspace, ShardSet};
 use quorate_replica::{Failure, Replica, WatchToken};
 
@@ -70,7 +70,9 @@ pub(crate) fn is_blocking_read(request: &Request) -> bool {
     let (Some(Element::Command { args, .. }), None) = (elements.next(), elements.next()) else {
         return false;
     };
-    resolve(&args).is_ok_and(|command| command.name == "xread" && command.may_block(&args))
+    resolve(&args).is_ok_and(|command| {
+        command.has(Props::KEEPS_DATA) && !command.is_write() && command.may_block(&args)
+    })
 }
 
 /// Tries to execute read-only commands without locks.

@@ -2,7 +2,7 @@
 
 use quorate_script::Sha;
 
-use super::{Command, Flags, scripting};
+use super::{Command, Flags, ScriptSource, scripting};
 use crate::state::keyspace::Keyspace;
 
 impl Keyspace {
@@ -19,9 +19,9 @@ impl Keyspace {
     #[must_use]
     pub fn runs_script_without_shebang(&self, command: &Command, args: &[&[u8]]) -> bool {
         let Some(what) = args.get(1) else { return false };
-        match command.name {
-            "eval" => scripting::lacks_shebang(what),
-            "evalsha" => {
+        match command.writing_script() {
+            Some(ScriptSource::Text) => scripting::lacks_shebang(what),
+            Some(ScriptSource::Sha) => {
                 let source = Sha::parse(what).and_then(|sha| self.scripts.source(&sha));
                 source.is_some_and(|source| scripting::lacks_shebang(&source))
             }
@@ -32,13 +32,13 @@ impl Keyspace {
     fn declares_no_writes(&self, command: &Command, args: &[&[u8]]) -> bool {
         let Some(what) = args.get(1) else { return false };
         let text = || String::from_utf8_lossy(what);
-        match command.name {
-            "eval" => scripting::declares_no_writes(what),
-            "evalsha" => {
+        match command.writing_script() {
+            Some(ScriptSource::Text) => scripting::declares_no_writes(what),
+            Some(ScriptSource::Sha) => {
                 let source = Sha::parse(what).and_then(|sha| self.scripts.source(&sha));
                 source.is_some_and(|source| scripting::declares_no_writes(&source))
             }
-            "fcall" => {
+            Some(ScriptSource::Function) => {
                 let function = self.scripts.registered(&text()).map(|(.., function)| function);
                 function.is_some_and(|function| function.flags.iter().any(|flag| flag == "no-writes"))
             }

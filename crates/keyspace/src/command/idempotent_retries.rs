@@ -14,6 +14,7 @@ use super::admission::ONCE_IN_ONCE;
 use super::context::WriteCtx;
 use super::reply::Reply;
 use crate::command;
+use crate::command::{Nested, is_once};
 use crate::state::blocked_clients::{BlockRequest, UnblockReason};
 use crate::state::change_capture::ORIGIN_BACKLOG_FULL;
 use crate::state::keyspace::Keyspace;
@@ -56,7 +57,7 @@ impl RequestId {
     /// Parses `ONCE session n` as a command in a transaction, where it covers the whole transaction.
     pub(crate) fn of_step(args: &[&[u8]]) -> Option<Result<Self, CommandError>> {
         match args {
-            [name, session, n] if name.eq_ignore_ascii_case(b"ONCE") => Some(Self::parse(session, n)),
+            [name, session, n] if is_once(name) => Some(Self::parse(session, n)),
             _ => None,
         }
     }
@@ -66,7 +67,8 @@ impl RequestId {
 pub(super) fn inner_may_block(args: &[&[u8]]) -> bool {
     let line = args.get(3..).unwrap_or_default();
     !line.is_empty()
-        && command::resolve(line).is_ok_and(|command| command.name != "once" && command.may_block(line))
+        && command::resolve(line)
+            .is_ok_and(|command| command.nested != Nested::Once && command.may_block(line))
 }
 
 /// `ONCE` creates a session. `ONCE session n command [arg ...]` executes the command the first time, and returns the same reply every time.
@@ -87,7 +89,7 @@ pub(super) fn once(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), 
         [_, session, n, line @ ..] if !line.is_empty() => (*session, *n, line),
         _ => return Err(CommandError::SYNTAX),
     };
-    if line[0].eq_ignore_ascii_case(b"ONCE") {
+    if is_once(line[0]) {
         return Err(ONCE_IN_ONCE);
     }
     let number = RequestId::parse(session, n)?;

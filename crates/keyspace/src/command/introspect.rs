@@ -12,7 +12,7 @@ use super::{
     lookup::{lookup, lookup_session_only, subcommand},
     table,
 };
-use crate::command::{context::ReadCtx, reply::Reply};
+use crate::command::{context::ReadCtx, reply::Reply, routing::unwrap_once};
 
 type Outcome = Result<(), CommandError>;
 
@@ -118,7 +118,7 @@ pub(super) fn command_list(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
 
 /// `COMMAND GETKEYS command [arg ...]`
 pub(super) fn command_getkeys(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    let args = strip_once(&ctx.args[2..]);
+    let args = unwrap_once(&ctx.args[2..]);
     let found = described_keys(args, reported_level(ctx))?;
     reply.array(found.len());
     for (key, _) in found {
@@ -129,7 +129,7 @@ pub(super) fn command_getkeys(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outco
 
 /// `COMMAND GETKEYSANDFLAGS command [arg ...]`
 pub(super) fn command_getkeysandflags(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    let args = strip_once(&ctx.args[2..]);
+    let args = unwrap_once(&ctx.args[2..]);
     let found = described_keys(args, reported_level(ctx))?;
     reply.array(found.len());
     for (key, flags) in found {
@@ -212,14 +212,6 @@ fn argument_usage(argument: &Argument) -> String {
         text = format!("{text} [{text} ...]");
     }
     if optional { format!("[{text}]") } else { text }
-}
-
-/// Strips `ONCE session n`: the keys are those of the wrapped command.
-fn strip_once<'a, 'b>(args: &'a [&'b [u8]]) -> &'a [&'b [u8]] {
-    match args {
-        [name, _, _, line @ ..] if name.eq_ignore_ascii_case(b"once") && !line.is_empty() => line,
-        args => args,
-    }
 }
 
 /// Resolves the command that GETKEYS asks about.

@@ -4,7 +4,7 @@ use std::sync::LazyLock;
 
 use quorate_data::{error::CommandError, level::Behaviour};
 
-use super::{Command, Props, compatibility::not_implemented, debug, table};
+use super::{Command, Control, Props, compatibility::not_implemented, debug, table};
 
 /// The size of the index. At most half of the buckets are used.
 const BUCKETS: usize = 1024;
@@ -55,6 +55,12 @@ pub fn lookup(name: &[u8]) -> Option<&'static Command> {
 #[must_use]
 pub fn has_props(name: &[u8], props: Props) -> bool {
     lookup(name).is_some_and(|command| command.has(props))
+}
+
+/// The [`Control`] of the client command of this name, for a line that may be invalid.
+#[must_use]
+pub fn control_of(name: &[u8]) -> Control {
+    lookup(name).map_or(Control::None, |command| command.control)
 }
 
 /// A command that only Quorate itself writes to the log. [`lookup`] and [`resolve`], which handle client input, cannot return one.
@@ -113,7 +119,7 @@ fn check_level(
     if command.level <= level.level {
         return Ok(command);
     }
-    Err(if command.name.contains('|') {
+    Err(if command.short_name().len() < command.name.len() {
         let container = lookup(args[0]).expect("the container of a resolved subcommand exists");
         unknown_subcommand(container, args[1])
     } else {

@@ -79,12 +79,13 @@ pub(crate) mod two_phase_commit;
 pub(crate) mod view_keys;
 
 pub use self::lookup::{
-    Internal, has_props, lookup, lookup_internal, lookup_session_only, named, resolve, unknown_command,
-    unknown_subcommand,
+    Internal, control_of, has_props, lookup, lookup_internal, lookup_session_only, named, resolve,
+    unknown_command, unknown_subcommand,
 };
 pub(crate) use self::lookup::{resolve_at, resolve_logged, resolve_read, subcommand};
 pub(crate) use self::spec::variable_flags::{declared_flags, flags_by_arguments};
 pub use self::spec::*;
+pub(crate) use crate::state::once_sessions::is_once;
 pub(crate) use blocking::streams::{claim_of, group_of};
 pub(crate) use cache_leases::is_lease_command;
 pub(crate) use job_queues::qpop_group;

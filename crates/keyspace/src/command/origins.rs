@@ -8,10 +8,10 @@ use quorate_data::glob;
 use quorate_data::value::Value;
 
 use super::cache_leases::is_lease_command;
-use super::routing::{is_script, resolve_any, unwrap_once};
+use super::routing::{resolve_any, unwrap_once};
 use crate::command::connection::parse_db;
 use crate::command::context::WriteCtx;
-use crate::command::{Command, Flags};
+use crate::command::{Command, Flags, Nested};
 use crate::state::change_capture::{Capture, CaptureTarget, ORIGIN_BACKLOG_FULL};
 use crate::state::keyspace::Keyspace;
 use crate::state::users::{Access, KeyPattern, NODE_USER, Selector};
@@ -71,8 +71,8 @@ impl Keyspace {
         let Some(command) = resolve_any(args) else { return Ok(()) };
         self.check_origin_queues(user, command, args)?;
         // The commands of scripts and jobs are not known before apply.
-        let runs_commands = is_script(command) && !command.name.ends_with("_ro")
-            || matches!(command.name, "qadd" | "qsaga")
+        let runs_commands = command.writing_script().is_some()
+            || matches!(command.nested, Nested::Job | Nested::Saga)
                 && args.iter().skip(3).any(|word| word.eq_ignore_ascii_case(b"CALL"));
         let could_forge = |capture: &Capture| {
             self.selectors(user).any(|selector| selector.may_use_key(&capture.key, WRITES))

@@ -5,9 +5,9 @@ use quorate_data::error::CommandError;
 use quorate_data::number::parse_i64;
 use quorate_script::Sha;
 
-use crate::command::Command;
 use crate::command::context::WriteCtx;
 use crate::command::reply::Reply;
+use crate::command::{Command, Control, Nested, ScriptSource};
 use crate::state::keyspace::Keyspace;
 use crate::state::subscribers::{SubscriberCount, SubscriberCounts};
 
@@ -56,25 +56,25 @@ impl Keyspace {
     /// without `\0listeners`.
     #[must_use]
     pub fn may_publish(&self, command: &Command, args: &[&[u8]]) -> bool {
-        if command.name == "once" {
+        if command.nested == Nested::Once {
             let inner = crate::command::admission::once_inner(args)
                 .and_then(|line| Some((super::resolve(line).ok()?, line)));
-            return inner
-                .is_some_and(|(command, line)| command.name != "once" && self.may_publish(command, line));
+            return inner.is_some_and(|(command, line)| {
+                command.nested != Nested::Once && self.may_publish(command, line)
+            });
         }
         let Some(what) = args.get(1).filter(|_| self.level().counts_subscribers) else { return false };
-        match command.name {
-            "publish" | "spublish" => true,
-            "eval" => mentions_publish(what),
-            "evalsha" => {
+        match command.writing_script() {
+            Some(ScriptSource::Text) => mentions_publish(what),
+            Some(ScriptSource::Sha) => {
                 let source = Sha::parse(what).and_then(|sha| self.scripts.source(&sha));
                 source.is_some_and(|source| mentions_publish(&source))
             }
-            "fcall" => {
+            Some(ScriptSource::Function) => {
                 let library = self.scripts.registered(&String::from_utf8_lossy(what));
                 library.is_some_and(|(library, ..)| mentions_publish(&library.code))
             }
-            _ => false,
+            None => command.control == Control::Publish,
         }
     }
 }

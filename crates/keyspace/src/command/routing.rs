@@ -8,7 +8,7 @@ use quorate_inject::{Bug, is_injected};
 use quorate_script::Sha;
 
 use super::admission::once_inner;
-use super::{Command, Flags, Handler, Props};
+use super::{Command, Flags, Handler, Nested, Props, ScriptSource, is_once};
 use crate::command;
 use crate::state::keyspace::Keyspace;
 use crate::state::settings::is_common;
@@ -42,11 +42,11 @@ impl SlotMap {
     /// The shards that a command needs, as far as is known before it runs.
     #[must_use]
     pub fn shard_set(&self, command: &Command, args: &[&[u8]]) -> ShardSet {
-        match command.name {
-            "once" if args.len() > 3 && !args[3].eq_ignore_ascii_case(b"once") => {
+        match command.nested {
+            Nested::Once if args.len() > 3 && !is_once(args[3]) => {
                 return self.shard_set_of_line(&args[3..]);
             }
-            "once" if args.len() > 1 => return ShardSet::Anywhere,
+            Nested::Once if args.len() > 1 => return ShardSet::Anywhere,
             _ if command.has(Props::FIRST_SHARD) => return ShardSet::One(0),
             _ if command.has(Props::EVERY_SHARD) || uses_key_patterns(command, args) => {
                 return ShardSet::Several;
@@ -76,7 +76,7 @@ fn needs_all_shards(command: &Command, args: &[&[u8]]) -> bool {
         return changes_shared_state(args);
     }
     let is_local =
-        matches!(command.handler, Handler::Session) || is_script(command) || command.has(Props::ANY_SHARD);
+        matches!(command.handler, Handler::Session) || command.is_script() || command.has(Props::ANY_SHARD);
     !is_local && (command.is_write() || uses_undeclared_keys(command, args))
 }
 
@@ -97,10 +97,10 @@ pub fn keys_of<'a>(args: &[&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
 
 /// The SHA-1 of the script that a command line runs.
 pub(crate) fn script_of(args: &[&[u8]]) -> Option<Sha> {
-    let args = Some(unwrap_once(args)).filter(|args| may_use_undeclared_keys(args[0]))?;
-    match resolve_any(args)?.name {
-        "eval" | "eval_ro" => Some(Sha::of(args[1])),
-        "evalsha" | "evalsha_ro" => Sha::parse(args[1]),
+    let args = unwrap_once(args);
+    match resolve_any(args)?.nested {
+        Nested::Script(ScriptSource::Text) => Some(Sha::of(args[1])),
+        Nested::Script(ScriptSource::Sha) => Sha::parse(args[1]),
         _ => None,
     }
 }
@@ -150,6 +150,7 @@ impl Keyspace {
     #[must_use]
     pub fn cannot_serve_read(&self, args: &[&[u8]]) -> bool {
         if self.is_metadata_only() {
+            // By name: this is the exact line with which a node confirms a read index.
             return args[0] != b"PING";
         }
 
@@ -191,19 +192,6 @@ pub(crate) fn unwrap_once<'a, 'b>(args: &'a [&'b [u8]]) -> &'a [&'b [u8]] {
 /// Resolves a command line, which may be internal. `None` if it is invalid.
 pub(crate) fn resolve_any(args: &[&[u8]]) -> Option<&'static Command> {
     command::resolve_logged(args, behaviour(NEWEST)).ok()
-}
-
-/// Whether the command runs a script or a function, which may access any key.
-pub(crate) fn is_script(command: &Command) -> bool {
-    ["eval", "evalsha", "fcall"]
-        .iter()
-        .any(|name| command.name.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest == "_ro"))
-}
-
-/// A fast filter for commands that may access keys which they do not declare. It compares only the first 4 letters of the name.
-pub(crate) fn may_use_undeclared_keys(name: &[u8]) -> bool {
-    let begins = |word: &&[u8; 4]| name.get(..4).is_some_and(|begin| begin.eq_ignore_ascii_case(*word));
-    [b"eval", b"fcal", b"sort"].iter().any(begins)
 }
 
 /// Whether a command reads or changes keys that it does not declare.

@@ -20,7 +20,7 @@ use crate::command::context::{ReadCtx, WriteCtx};
 use crate::command::execute::reject;
 use crate::command::meter::{CallContext, Meter};
 use crate::command::reply::{Reply, ReplyKind};
-use crate::command::{self, Command, Flags, Handler, shebang};
+use crate::command::{self, Command, Control, Flags, Handler, shebang};
 use crate::state::keyspace::Keyspace;
 
 type Outcome = Result<(), CommandError>;
@@ -440,7 +440,7 @@ impl<'a> ScriptCalls<'a> {
             Err(INTERNAL_ERROR)
         });
         match result {
-            Ok(()) if command.name == "select" => {
+            Ok(()) if command.control == Control::Select => {
                 self.db = super::connection::parse_db(args[1], self.keyspace.databases()).unwrap_or(self.db);
             }
             Ok(()) => {}

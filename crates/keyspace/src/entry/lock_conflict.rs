@@ -12,7 +12,7 @@ use super::apply::{Host, NoHost};
 use super::batch::{Element, Header, Step};
 use crate::command::reply::Reply;
 use crate::command::routing::{
-    ShardSet, changes_shared_state, is_script, keys_of, resolve_any, unwrap_once, uses_undeclared_keys,
+    ShardSet, changes_shared_state, keys_of, resolve_any, unwrap_once, uses_undeclared_keys,
 };
 use crate::command::shared_locks::may_share_locks;
 use crate::state::blocked_clients::BlockedId;
@@ -42,7 +42,7 @@ impl Keyspace {
             if self.has_txn_locks() && self.needs_locked_keys(command, args) {
                 return Disposition::Conflict;
             }
-            may_reroute |= is_script(command);
+            may_reroute |= command.is_script();
             reroutes |= self.needs_other_shards(command, args);
         }
         // A command on all keys cannot be rolled back.

@@ -96,5 +96,6 @@ fn first_key(args: &[&[u8]]) -> usize {
             .and_then(|name| name.get(..prefix.len()))
             .is_some_and(|name| name.eq_ignore_ascii_case(prefix))
     };
+    // By name: a lookup would cost more than a missed prefetch.
     if has_prefix(b"eval") || has_prefix(b"fcall") { 3 } else { 1 }
 }

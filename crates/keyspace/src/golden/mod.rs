@@ -5,7 +5,7 @@ use quorate_resp::Protocol;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::command::admission::{is_audited, redacted_args};
-use crate::command::routing::{is_script, script_of, uses_undeclared_keys};
+use crate::command::routing::{script_of, uses_undeclared_keys};
 use crate::command::speculation::uses_only_its_keys;
 use crate::command::view_keys::has_undeclared_keys;
 use crate::command::{Command, Flags, Props, flags_by_arguments, introspect, is_lease_command, table};
@@ -36,7 +36,7 @@ fn describe(command: &'static Command, args: &[&[u8]]) -> String {
         ("shares-locks", may_share_locks(command, args)),
         ("other-keys", uses_undeclared_keys(command, args)),
         ("other-keys-in-view", has_undeclared_keys(command)),
-        ("script", is_script(command)),
+        ("script", command.is_script()),
         ("has-sha", script_of(args).is_some()),
         ("lease", is_lease_command(command, args)),
         ("audited", is_audited(command)),

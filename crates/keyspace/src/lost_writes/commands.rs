@@ -9,8 +9,8 @@ use super::Effects;
 use super::guard::Guard;
 use crate::command::context::WriteCtx;
 use crate::command::reply::Reply;
-use crate::command::routing::{is_script, unwrap_once};
-use crate::command::{WriteFn, named};
+use crate::command::routing::unwrap_once;
+use crate::command::{Nested, Props, WriteFn, named};
 use crate::entry::batch::{Element, Step};
 use crate::psync::translate::Translation;
 use crate::state::deferred_effects::{DbKey, Mark};
@@ -83,7 +83,7 @@ impl WriteCtx<'_> {
         let (command, db, args) = (named(self.args), self.db(), self.args);
         let name = command.map_or("", |command| command.name);
         // The commands that a script calls are recorded one by one.
-        let runs_script = command.is_some_and(is_script);
+        let runs_script = command.is_some_and(|command| command.is_script());
         let repeat = match args[0] {
             b"\0evict" => Repeat::Eviction,
             b"\0reclaim" | b"\0leave" | b"\0arrive" => Repeat::Implicit,
@@ -203,11 +203,11 @@ pub fn untranslated(element: &Element<'_>) -> Effects {
     let mut effects = Effects::new();
     let mut add = |db: usize, args: &[&[u8]]| {
         let args = unwrap_once(args);
-        let name = named(args).map_or("", |command| command.name);
-        let needs_token = matches!(
-            name,
-            "once" | "lock" | "extend" | "release" | "qpop" | "qack" | "qcomplete" | "qprogress"
-        );
+        let needs_token = named(args).is_some_and(|command| {
+            command.nested == Nested::Once
+                || command.has(Props::CHECKS_TOKEN)
+                || command.has(Props::ISSUES_TOKEN) && !command.has(Props::LEASE)
+        });
         let own = (args[0].first() != Some(&0) && !needs_token).then(|| args.to_vec());
         for line in settings_of(args).chain(own) {
             let mut bytes = Vec::new();

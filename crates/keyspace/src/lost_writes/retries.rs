@@ -2,7 +2,6 @@
 
 use super::guard::{FUNCTION_START, Guard, SCRIPT_START};
 use crate::command::idempotent_retries::{REPLY_LOST, parse_result};
-use crate::command::routing::is_script;
 use crate::command::{Props, named};
 use crate::entry::batch::Step;
 use crate::state::deferred_effects::{Condition, LostRequest, Mark};
@@ -66,7 +65,7 @@ impl Keyspace {
         let has_reads = steps.iter().any(|step| match step {
             Step::Command { args, .. } => named(args).is_some_and(|command| {
                 !command.is_write() && !command.keys.is_empty()
-                    || is_script(command)
+                    || command.is_script()
                     || command.has(Props::READS_DATA)
             }),
             Step::Local(_) => false,

@@ -10,7 +10,7 @@ use quorate_script::Sha;
 
 use crate::command::admission::Route;
 use crate::command::routing::{resolve_any, unwrap_once};
-use crate::command::{Command, Flags, Handler, Props, Secrets};
+use crate::command::{Command, Control, Flags, Handler, Nested, Props, ScriptSource, Secrets};
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::table::{Destination, Placement, SLOTS, Scope, Service, slot_of};
 use crate::state::users::NODE_USER;
@@ -51,13 +51,16 @@ fn subject<'a>(
     command: &'static Command,
     args: &'a [&'a [u8]],
 ) -> (&'static Command, impl Iterator<Item = &'a [u8]> + Clone) {
-    let (command, args) = match command.name {
-        "once" => resolve_any(unwrap_once(args)).map_or((command, args), |inner| (inner, unwrap_once(args))),
+    let (command, args) = match command.nested {
+        Nested::Once => {
+            resolve_any(unwrap_once(args)).map_or((command, args), |inner| (inner, unwrap_once(args)))
+        }
         _ => (command, args),
     };
     let is_data =
         matches!(command.handler, Handler::Read(_) | Handler::Write(_) | Handler::ReadOrBlock { .. });
-    let positions = (is_data || command.name == "watch").then(|| command.key_positions(args).ok()).flatten();
+    let positions =
+        (is_data || command.control == Control::Watch).then(|| command.key_positions(args).ok()).flatten();
     (command, positions.unwrap_or_default().into_iter().map(move |at| args[at]))
 }
 
@@ -77,7 +80,7 @@ impl Placement {
         if command.has(Props::PRIMARY_REGION) {
             return self.scope_of_primary();
         }
-        let writes = !command.flags.contains(Flags::READONLY) && command.name != "watch";
+        let writes = !command.flags.contains(Flags::READONLY) && command.control != Control::Watch;
         let scope = keys.fold(Scope::ANYWHERE, |scope, key| scope.and(self.scope_of_key(key, writes)));
         match command.has(Props::KEY_PATTERNS) {
             true => {
@@ -293,7 +296,7 @@ impl Keyspace {
     #[must_use]
     pub fn script_source(&self, args: &[&[u8]]) -> Option<Arc<[u8]>> {
         let args = unwrap_once(args);
-        resolve_any(args).filter(|command| command.name.starts_with("evalsha"))?;
+        resolve_any(args).filter(|command| command.nested == Nested::Script(ScriptSource::Sha))?;
         self.scripts.source(&Sha::parse(args[1])?)
     }
 }

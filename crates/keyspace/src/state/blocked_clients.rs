@@ -190,7 +190,7 @@ impl BlockedClient {
     /// The session and the sequence number, if the command is wrapped in ONCE.
     fn once(&self) -> Option<Once> {
         match &self.args[..] {
-            [name, session, n, _, ..] if name.eq_ignore_ascii_case(b"ONCE") => {
+            [name, session, n, _, ..] if super::once_sessions::is_once(name) => {
                 Some((session.clone(), n.clone()))
             }
             _ => None,

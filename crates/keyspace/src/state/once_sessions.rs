@@ -16,6 +16,13 @@ const BYTES_MAX: usize = 64 << 20;
 /// The approximate overhead of one record.
 const RECORD_BYTES: usize = 128;
 
+/// Whether a command line begins with ONCE.
+#[inline]
+pub(crate) fn is_once(name: &[u8]) -> bool {
+    // By name: ONCE is a prefix of other command lines, and is stripped before the lookup.
+    name.eq_ignore_ascii_case(b"once")
+}
+
 /// The stored result of an executed command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct OnceResult {

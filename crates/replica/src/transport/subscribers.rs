@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_inject::{Bug, is_injected};
+pub use quorate_keyspace::command::SubscriptionKind;
 use tokio::sync::Notify;
 
 use super::shutdown::until;
@@ -28,17 +29,6 @@ const CHANGES_PER_WRITE: usize = 1024;
 /// The value of the ninth byte, where a published message has its flags.
 const TAG: u8 = 2;
 const HEAD_LEN: usize = 8 + 1 + 1 + 4;
-
-/// The kind of a subscription.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum SubscriptionKind {
-    /// SUBSCRIBE
-    Channel,
-    /// PSUBSCRIBE
-    Pattern,
-    /// SSUBSCRIBE
-    Shard,
-}
 
 const KINDS: [SubscriptionKind; 3] =
     [SubscriptionKind::Channel, SubscriptionKind::Pattern, SubscriptionKind::Shard];

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use quorate_cluster::config::password_hash;
 use quorate_keyspace::acl::{Acl, Name};
 use quorate_keyspace::command::admission::once_inner;
-use quorate_keyspace::command::{Command, resolve};
+use quorate_keyspace::command::{Command, Nested, Secrets, resolve};
 use quorate_keyspace::{CommandError, Reply};
 
 use super::{CommandResult, Cx};
@@ -39,16 +39,16 @@ pub(crate) fn without_passwords(
     args: &[&[u8]],
     users: impl FnOnce() -> Arc<Acl>,
 ) -> Result<Option<Vec<Vec<u8>>>, CommandError> {
-    match command.name {
-        "acl|setuser" => {}
-        "once" => {
+    match command.nested {
+        _ if command.secrets == Secrets::AclRules => {}
+        Nested::Once => {
             let Some((line, Ok(inner))) = once_inner(args).map(|line| (line, resolve(line))) else {
                 return Ok(None);
             };
             let head = args[..args.len() - line.len()].iter().map(|word| word.to_vec());
             return Ok(without_passwords(inner, line, users)?.map(|line| head.chain(line).collect()));
         }
-        "acl|dryrun" | "command|getkeys" | "command|getkeysandflags" => {
+        Nested::Inspected(_) => {
             // The reply does not depend on the passwords.
             let shown = redacted_args(command, args);
             return Ok((shown != args).then(|| shown.iter().map(|arg| arg.to_vec()).collect()));

@@ -9,7 +9,7 @@ use std::rc::Rc;
 use futures_util::future::{join_all, try_join_all};
 use quorate_env::Instant;
 use quorate_keyspace::acl::NODE_USER;
-use quorate_keyspace::command::Command;
+use quorate_keyspace::command::{Command, KeyScan};
 use quorate_keyspace::{CallContext, CommandError, FinishedCommand, Keyspace, ReadOutcome, Reply, SlotMap};
 use quorate_replica::{Client as _, Failure};
 use quorate_resp::{Protocol, Value, ValueDecoder, ValueLimits, parse_integer};
@@ -21,12 +21,12 @@ use crate::node::Node;
 
 /// Whether this module handles a command.
 pub(crate) fn handles(command: &Command) -> bool {
-    depends_on_primary(command) || command.name == "clusterscan"
+    command.scans.is_some()
 }
 
 /// Whether each primary answers a command only for its own keys, on a connection with redirects.
 pub(crate) fn depends_on_primary(command: &Command) -> bool {
-    matches!(command.name, "dbsize" | "keys" | "scan" | "randomkey")
+    command.scans.is_some_and(|scan| scan != KeyScan::ClusterPage)
 }
 
 /// Executes a command on all shards and sends the merged reply.
@@ -95,7 +95,7 @@ async fn query_remote_shards(
     own: Option<&OwnKeys>,
 ) -> RemoteReplies {
     let (user, args) = match own {
-        Some(own) if own.needs_list(command.name) => (NODE_USER, vec![b"KEYS".to_vec(), b"*".to_vec()]),
+        Some(own) if own.needs_list(command.scans) => (NODE_USER, vec![b"KEYS".to_vec(), b"*".to_vec()]),
         _ => (c.user(), args.to_vec()),
     };
     let remote = node.shards.all().iter().enumerate().filter(|(_, shard)| shard.is_non_hosting());
@@ -105,7 +105,7 @@ async fn query_remote_shards(
                 shard.read_own(user, c.db.get(), args.clone(), now_ms, node.random()).await.ok()??;
             let mut answer = parsed(&answer);
             if let Some(own) = own {
-                own.filter(command.name, &mut answer, None, node.random());
+                own.filter(command.scans, &mut answer, None, node.random());
             }
             Some((number, (SlotMap::parse(slot_map.as_bytes())?, answer)))
         },
@@ -139,7 +139,7 @@ fn try_reply(
             reply.finish(0);
             let mut answer = is_done.then(|| parsed(&bytes))?;
             if let Some(own) = own {
-                own.filter(command.name, &mut answer, Some((k, db)), node.random());
+                own.filter(command.scans, &mut answer, Some((k, db)), node.random());
             }
             Some(answer)
         };
@@ -161,11 +161,11 @@ fn try_reply(
     let error = answers.iter().find_map(Value::as_error).map(|text| CommandError::new(text.to_owned()));
     let mut reply_bytes = 0;
     connection.write_reply(connection.position.written.get(), &mut |reply| {
-        match (&error, command.name) {
+        match (&error, command.scans) {
             (Some(error), _) => reply.error(error),
-            (None, "dbsize") => reply.int(answers.iter().filter_map(Value::as_int).sum()),
-            (None, "keys") => write_keys(node, reply, answers.iter().flat_map(items)),
-            (None, "scan" | "clusterscan") => write_scan_page(node, reply, &answers),
+            (None, Some(KeyScan::Count)) => reply.int(answers.iter().filter_map(Value::as_int).sum()),
+            (None, Some(KeyScan::All)) => write_keys(node, reply, answers.iter().flat_map(items)),
+            (None, Some(KeyScan::Page | KeyScan::ClusterPage)) => write_scan_page(node, reply, &answers),
             _ => write_random_key(node, db, reply, &answers),
         }
         reply_bytes = reply.size();

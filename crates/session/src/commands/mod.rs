@@ -60,7 +60,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use quorate_cluster::Liveness;
-use quorate_keyspace::command::Command;
+use quorate_keyspace::command::{Command, Control, Props};
 use quorate_keyspace::{CallContext, CommandError, FinishedCommand, Keyspace, Meter, Reply, level};
 use quorate_replica::{LocalStep, RaftView};
 
@@ -186,7 +186,7 @@ pub(crate) fn with_stats(
         if table::record(command).is_some_and(|record| record.changes_cluster) {
             connection.position.has_unindexed_write.set(true);
         }
-        if matches!(command.name, "wait" | "waitaof" | "quorate|region" | "quorate|link") {
+        if command.has(Props::UNTIMED) {
             begun = node.stats.restart_timer();
         }
         let args: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
@@ -228,7 +228,7 @@ pub(crate) fn within_transaction(
             CallContext::Transaction,
             reply,
         );
-        if command.name == "client|tracking" {
+        if command.control == Control::Tracking {
             // The client got no invalidations for this entry's earlier changes, nor for the keys that the transaction has read.
             node.tracking.invalidate_all(&connection);
         }
@@ -255,6 +255,11 @@ fn refused_at_exec(
 /// Whether a command is asynchronous, and so not allowed in a transaction.
 pub(crate) fn is_async(command: &Command) -> bool {
     table::record(command).is_some_and(|record| record.in_multi == table::InMulti::Refused)
+}
+
+/// Whether a transaction queues a command with [`set_within_transaction`].
+pub(crate) fn sets_parameters(command: &Command) -> bool {
+    table::record(command).is_some_and(|record| record.in_multi == table::InMulti::SetsParameters)
 }
 
 /// Whether a command reads node-wide state, which apply has borrowed while it executes a transaction.

@@ -1,5 +1,6 @@
 //! The keys that a node answers for on a connection with redirects: those of its [group](crate::node::topology).
 
+use quorate_keyspace::command::KeyScan;
 use quorate_keyspace::{DatabaseStats, Keyspace, SLOTS, ShardFilter};
 use quorate_resp::Value;
 
@@ -31,14 +32,14 @@ impl OwnKeys {
     }
 
     /// Whether a non-hosted log must list its keys for a command, because its reply cannot be filtered.
-    pub(super) fn needs_list(&self, name: &str) -> bool {
-        self.share_logs && matches!(name, "dbsize" | "randomkey")
+    pub(super) fn needs_list(&self, scan: Option<KeyScan>) -> bool {
+        self.share_logs && matches!(scan, Some(KeyScan::Count | KeyScan::Random))
     }
 
     /// Removes the other keys from the reply of a log. `local` is its state and the database, unless it has sent a list of keys.
     pub(super) fn filter(
         &self,
-        name: &str,
+        scan: Option<KeyScan>,
         answer: &mut Value,
         local: Option<(&Keyspace, usize)>,
         random: u64,
@@ -47,7 +48,7 @@ impl OwnKeys {
             return;
         }
         let keys = match &mut *answer {
-            Value::Array(page) if name == "scan" => page.get_mut(1),
+            Value::Array(page) if scan == Some(KeyScan::Page) => page.get_mut(1),
             other => Some(other),
         };
         let mut listed = &[][..];
@@ -55,15 +56,15 @@ impl OwnKeys {
             keys.retain(|key| matches!(key, Value::Bulk(key) if self.shards.has_key(key)));
             listed = keys;
         }
-        *answer = match (name, local) {
-            ("dbsize", Some((k, db))) => {
+        *answer = match (scan, local) {
+            (Some(KeyScan::Count), Some((k, db))) => {
                 Value::Int(k.live_keys_in(&self.shards, db, usize::MAX).unwrap_or(0) as i64)
             }
-            ("dbsize", None) => Value::Int(listed.len() as i64),
-            ("randomkey", Some((k, db))) => {
+            (Some(KeyScan::Count), None) => Value::Int(listed.len() as i64),
+            (Some(KeyScan::Random), Some((k, db))) => {
                 k.next_key_in(&self.shards, db, random).map_or(Value::Null, |key| Value::Bulk(key.to_vec()))
             }
-            ("randomkey", None) => {
+            (Some(KeyScan::Random), None) => {
                 listed.get(random as usize % listed.len().max(1)).cloned().unwrap_or(Value::Null)
             }
             _ => return,

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::task::Poll;
 
 use bytes::Bytes;
-use quorate_keyspace::command::Command;
+use quorate_keyspace::command::{Command, Control, control_of, resolve};
 use quorate_keyspace::glob::Glob;
 use quorate_keyspace::{CallContext, CommandError, FinishedCommand, Meter, Reply};
 use quorate_replica::Publication;
@@ -15,19 +15,18 @@ use crate::connection::Connection;
 use crate::connection::output::OUTPUT_SOFT_BYTES;
 use crate::pubsub::channels::{Channels, STEP, STEP_BYTES, SubscriptionKind};
 
-/// The kind of subscription that a command name refers to, and whether it subscribes (true) or unsubscribes.
-pub(crate) fn classify(name: &str) -> (SubscriptionKind, bool) {
-    let kind = match name.as_bytes()[0] {
-        b'p' => SubscriptionKind::Pattern,
-        b's' if name.starts_with("ss") || name.starts_with("sun") => SubscriptionKind::Shard,
-        _ => SubscriptionKind::Channel,
-    };
-    (kind, !name.contains("unsubscribe"))
+/// The kind of subscription of a command that replies with pushes, and whether it subscribes (true) or unsubscribes.
+pub(crate) fn classify(control: Control) -> (SubscriptionKind, bool) {
+    match control {
+        Control::Subscribe(kind) => (kind, true),
+        Control::Unsubscribe(kind) => (kind, false),
+        _ => unreachable!("only these commands reply with pushes"),
+    }
 }
 
 /// Whether a command replies with one push per name.
-pub(crate) fn replies_with_pushes(name: &str) -> bool {
-    name.ends_with("subscribe")
+pub(crate) fn replies_with_pushes(command: &Command) -> bool {
+    matches!(command.control, Control::Subscribe(_) | Control::Unsubscribe(_))
 }
 
 /// Writes a confirmation. `channel` is `None` if there was nothing to unsubscribe from.
@@ -42,13 +41,9 @@ fn write_confirmation(reply: &mut Reply<'_>, name: &str, channel: Option<&[u8]>,
 }
 
 /// Subscribes or unsubscribes in one step. Used for few names, and for any number within a transaction.
-pub(super) fn subscribe(
-    cx: &Cx<'_>,
-    name: &'static str,
-    args: &[&[u8]],
-    reply: &mut Reply<'_>,
-) -> CommandResult {
-    let (kind, subscribes) = classify(name);
+pub(super) fn subscribe(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
+    let &Command { name, control, .. } = resolve(args)?;
+    let (kind, subscribes) = classify(control);
     if subscribes {
         // Reserve the quota for all names first, so that the command is all or nothing.
         let bytes = bytes_of_new(cx, kind, &args[1..])?;
@@ -121,7 +116,7 @@ fn unsubscribe_step(cx: &Cx<'_>, kind: SubscriptionKind, name: &'static str, rep
 
 /// Whether a command involves so many names that it must run in steps.
 pub(super) fn has_steps(c: &Connection, args: &[&[u8]]) -> bool {
-    let (kind, subscribes) = classify(&String::from_utf8_lossy(args[0]).to_ascii_lowercase());
+    let (kind, subscribes) = classify(control_of(args[0]));
     match args.len() - 1 {
         0 => !subscribes && c.subscriptions.borrow().len(kind) > STEP,
         names => names > STEP || args.iter().map(|name| name.len()).sum::<usize>() > STEP_BYTES,
@@ -163,7 +158,7 @@ pub(super) async fn subscribe_in_steps(task: Task) {
 
 async fn execute_in_steps(cx: &Cx<'_>, command: &'static Command, names: &[&[u8]]) -> CommandResult {
     let (c, name) = (cx.connection, command.name);
-    let (kind, subscribes) = classify(name);
+    let (kind, subscribes) = classify(command.control);
     let mut reserved = 0;
     if subscribes {
         for some in steps(names) {

@@ -12,9 +12,28 @@ use crate::connection::Connection;
 use crate::node::Node;
 use crate::node::call::Call;
 
+#[derive(Clone, Copy)]
+enum Verb {
+    Load,
+    Restore,
+    Delete,
+}
+
+impl Verb {
+    fn of(command: &Command) -> Option<Self> {
+        // By name: each of these has its own error for a repetition.
+        match command.name {
+            "function|load" => Some(Self::Load),
+            "function|restore" => Some(Self::Restore),
+            "function|delete" => Some(Self::Delete),
+            _ => None,
+        }
+    }
+}
+
 /// Whether this module handles a command.
 pub(crate) fn handles(command: &Command) -> bool {
-    matches!(command.name, "function|load" | "function|restore" | "function|delete")
+    Verb::of(command).is_some()
 }
 
 /// Executes a command, and sends its reply.
@@ -32,24 +51,30 @@ pub(crate) async fn execute(
         }
         Err(error) => {
             // Checking a payload of FUNCTION RESTORE decompresses it.
-            let (name, args) = (command.name, args.iter().map(|arg| arg.to_vec()).collect::<Vec<_>>());
+            let (verb, args) = (Verb::of(command), args.iter().map(|arg| arg.to_vec()).collect::<Vec<_>>());
             let respond = move |k: &Keyspace| {
                 // The reply may be a success, which rests on the write of another connection.
                 connection.position.written.set(k.index());
-                connection.reply(&mut |reply| reply_to_failure(k, name, &args, &error, reply));
+                connection.reply(&mut |reply| reply_to_failure(k, verb, &args, &error, reply));
             };
             node.replica.with_keyspace_on_executor(respond).await;
         }
     }
 }
 
-fn reply_to_failure(k: &Keyspace, name: &str, args: &[Vec<u8>], error: &CommandError, reply: &mut Reply<'_>) {
+fn reply_to_failure(
+    k: &Keyspace,
+    verb: Option<Verb>,
+    args: &[Vec<u8>],
+    error: &CommandError,
+    reply: &mut Reply<'_>,
+) {
     let exists = error.text().starts_with("ERR Library ") && error.text().ends_with(" already exists");
     let loaded = || args.last().and_then(|source| k.find_library_by_source(source));
-    match name {
-        "function|delete" if error.text() == "ERR Library not found" => reply.ok(),
-        "function|restore" if exists && k.has_libraries_of(&args[2]) => reply.ok(),
-        "function|load" if exists => match loaded() {
+    match verb {
+        Some(Verb::Delete) if error.text() == "ERR Library not found" => reply.ok(),
+        Some(Verb::Restore) if exists && k.has_libraries_of(&args[2]) => reply.ok(),
+        Some(Verb::Load) if exists => match loaded() {
             Some(library) => reply.bulk(library.as_bytes()),
             None => reply.error(error),
         },

@@ -31,21 +31,30 @@ const REBALANCE_USAGE: CommandError =
 /// A function that writes the reply, or an error.
 type Outcome = Result<Box<dyn Fn(&mut Reply<'_>)>, CommandError>;
 
-pub(super) async fn execute(Task { command, node, connection, args }: Task) {
+/// The subcommands of QUORATE that this module executes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Subject {
+    Slots,
+    Rebalance,
+    HotKeys,
+    HotSlots,
+}
+
+pub(super) async fn execute(Task { command, node, connection, args }: Task, subject: Subject) {
     let words: Vec<String> = args[2..].iter().map(|arg| text(arg).to_ascii_lowercase()).collect();
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    let outcome = match (command.name, &words[..]) {
-        ("quorate|slots", []) => list(&node).await,
-        ("quorate|slots", ["of", _]) => shard_of(&node, &args[3]).await,
-        ("quorate|slots", ["move", _, "to", to]) => plan_migration(&node, &args[3], to).await,
-        ("quorate|slots", _) => Err(SLOTS_USAGE),
-        ("quorate|rebalance", ["status"]) => status(&node).await,
-        ("quorate|rebalance", ["cancel"]) if moves_between_logs(&node) => Err(LOGS_ARE_CHANGING),
-        ("quorate|rebalance", ["cancel"]) => amend(&node, cancel).await,
-        ("quorate|rebalance", ["plan", by @ ..]) => rebalance(&node, by, true).await,
-        ("quorate|rebalance", by) => rebalance(&node, by, false).await,
-        (name, [] | [_]) => hot(&node, args.get(2), name == "quorate|hotkeys").await,
-        (name, _) => Err(CommandError::wrong_arity(name)),
+    let outcome = match (subject, &words[..]) {
+        (Subject::Slots, []) => list(&node).await,
+        (Subject::Slots, ["of", _]) => shard_of(&node, &args[3]).await,
+        (Subject::Slots, ["move", _, "to", to]) => plan_migration(&node, &args[3], to).await,
+        (Subject::Slots, _) => Err(SLOTS_USAGE),
+        (Subject::Rebalance, ["status"]) => status(&node).await,
+        (Subject::Rebalance, ["cancel"]) if moves_between_logs(&node) => Err(LOGS_ARE_CHANGING),
+        (Subject::Rebalance, ["cancel"]) => amend(&node, cancel).await,
+        (Subject::Rebalance, ["plan", by @ ..]) => rebalance(&node, by, true).await,
+        (Subject::Rebalance, by) => rebalance(&node, by, false).await,
+        (_, [] | [_]) => hot(&node, args.get(2), subject == Subject::HotKeys).await,
+        _ => Err(CommandError::wrong_arity(command.name)),
     };
     connection.reply(&mut |reply| match &outcome {
         Ok(write) => write(reply),

@@ -9,6 +9,7 @@ use std::sync::LazyLock;
 use quorate_keyspace::Reply;
 use quorate_keyspace::command::{Command, introspect};
 
+use super::slots::Subject;
 use super::{
     CommandResult, Cx, acl, admin, auth, backup, client, cluster, config, debug, failover, hotkeys, info,
     latency, latency_report, lolwut, memory, migrate, monitor, proxy, pubsub, quorate, save, sentinel, slots,
@@ -77,8 +78,8 @@ pub(super) enum InMulti {
     BeforeApply,
     /// It is refused, because it is asynchronous.
     Refused,
-    /// It has special handling.
-    Special,
+    /// It sets parameters, which may need a replicated step.
+    SetsParameters,
 }
 
 const fn now(name: &'static str, now: SyncHandler) -> Record {
@@ -101,12 +102,12 @@ const fn deferred(name: &'static str, work: AsyncHandler) -> Record {
     }
 }
 
-const fn subscription(name: &'static str, now: SyncHandler) -> Record {
+const fn subscription(name: &'static str) -> Record {
     let has_steps: Predicate = |cx, args| pubsub::has_steps(cx.connection, args);
     let steps: AsyncHandler = |task| Box::pin(pubsub::subscribe_in_steps(task));
     Record {
         name,
-        now: Some(now),
+        now: Some(pubsub::subscribe),
         execution: Execution::Steps(has_steps, steps),
         in_multi: InMulti::InOrder,
         changes_cluster: false,
@@ -135,6 +136,7 @@ impl Record {
 pub(super) fn record(command: &Command) -> Option<&'static Record> {
     static BY_NAME: LazyLock<BTreeMap<&str, &Record>> =
         LazyLock::new(|| RECORDS.iter().map(|record| (record.name, record)).collect());
+    // By name: this table has the handlers of the session, and all HELP subcommands share one.
     let is_help = command.name.ends_with("|help");
     if is_help { Some(&HELP) } else { BY_NAME.get(command.name).copied() }
 }
@@ -201,7 +203,7 @@ static RECORDS: &[Record] = &[
     now("config|resetstat", |cx, _, reply| config::resetstat(cx, reply)).in_multi(InMulti::BeforeApply),
     deferred("config|rewrite", |t| Box::pin(config::rewrite(t.node, t.connection))),
     deferred("config|set", |t| Box::pin(config::set(t.node, t.connection, t.args)))
-        .in_multi(InMulti::Special),
+        .in_multi(InMulti::SetsParameters),
     deferred("debug|loadaof", |t| Box::pin(debug::reload(t.node, t.connection, t.args))),
     now("debug|log", |_, args, reply| debug::log(args, reply)),
     now("debug|pause-cron", debug::pause_cron),
@@ -231,7 +233,7 @@ static RECORDS: &[Record] = &[
         Ok(())
     }),
     now("monitor", |cx, _, reply| monitor::monitor(cx, reply)),
-    subscription("psubscribe", |cx, args, reply| pubsub::subscribe(cx, "psubscribe", args, reply)),
+    subscription("psubscribe"),
     now("publish", |cx, args, reply| pubsub::publish(cx, false, args, reply))
         .on_executor_if(|cx, args| cx.node.channels.is_match_slow(args[1].len())),
     now("pubsub|channels", |cx, args, reply| pubsub::list(cx, SubscriptionKind::Channel, args, reply))
@@ -244,17 +246,17 @@ static RECORDS: &[Record] = &[
         .on_executor_if(|cx, _| has_many(cx, SubscriptionKind::Shard)),
     now("pubsub|shardnumsub", |cx, args, reply| pubsub::numsub(cx, SubscriptionKind::Shard, args, reply))
         .on_executor_if(|_, args| args.len() > NAMES_MANY),
-    subscription("punsubscribe", |cx, args, reply| pubsub::subscribe(cx, "punsubscribe", args, reply)),
+    subscription("punsubscribe"),
     now("quit", |cx, _, reply| auth::quit(cx, reply)),
     deferred("quorate|backup", |t| Box::pin(backup::backup(t.node, t.connection, t.args))),
     now("quorate|digest", quorate::digest)
         .async_if(|_, args| args.len() == 3, |t| Box::pin(quorate::full_digest(t.node, t.connection, t.args)))
         .in_multi(InMulti::BeforeApply),
     deferred("quorate|failover", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))),
-    deferred("quorate|hotkeys", |t| Box::pin(slots::execute(t))),
-    deferred("quorate|hotslots", |t| Box::pin(slots::execute(t))),
+    deferred("quorate|hotkeys", |t| Box::pin(slots::execute(t, Subject::HotKeys))),
+    deferred("quorate|hotslots", |t| Box::pin(slots::execute(t, Subject::HotSlots))),
     deferred("quorate|node", |t| Box::pin(quorate::admin(t.node, t.connection, t.args))).changing_cluster(),
-    deferred("quorate|rebalance", |t| Box::pin(slots::execute(t))).changing_cluster(),
+    deferred("quorate|rebalance", |t| Box::pin(slots::execute(t, Subject::Rebalance))).changing_cluster(),
     deferred("quorate|load", |t| Box::pin(super::recover::load(t))).changing_cluster(),
     deferred("quorate|recover", |t| Box::pin(super::recover::execute(t))),
     now("quorate|via", proxy::via),
@@ -264,7 +266,7 @@ static RECORDS: &[Record] = &[
         .async_if(|_, args| args.len() == 3, |t| Box::pin(quorate::set_shards(t.node, t.connection, t.args)))
         .changing_cluster()
         .in_multi(InMulti::BeforeApply),
-    deferred("quorate|slots", |t| Box::pin(slots::execute(t))).changing_cluster(),
+    deferred("quorate|slots", |t| Box::pin(slots::execute(t, Subject::Slots))).changing_cluster(),
     deferred("quorate|snapshot", |t| Box::pin(super::snapshot::snapshot(t))),
     deferred("quorate|at", |t| Box::pin(super::snapshot::at(t))),
     deferred("quorate|history", |t| Box::pin(super::snapshot::history(t))),
@@ -281,8 +283,8 @@ static RECORDS: &[Record] = &[
         cx.node.set_readonly(cx.connection, false);
         ok(reply)
     }),
-    deferred("psync", |t| Box::pin(attach::sync(t.command, t.node, t.connection))),
-    deferred("sync", |t| Box::pin(attach::sync(t.command, t.node, t.connection))),
+    deferred("psync", |t| Box::pin(attach::sync(t.command, t.node, t.connection, true))),
+    deferred("sync", |t| Box::pin(attach::sync(t.command, t.node, t.connection, false))),
     now("replconf", |cx, args, reply| attach::replconf(cx.node, cx.connection, args, reply)),
     now("replicaof", |_, args, reply| failover::replicaof(args, reply)),
     now("role", |cx, _, reply| info::role(cx, reply)),
@@ -297,10 +299,10 @@ static RECORDS: &[Record] = &[
     now("slowlog|len", |cx, _, reply| slowlog::len(cx, reply)),
     now("slowlog|reset", |cx, _, reply| slowlog::reset(cx, reply)),
     now("spublish", |cx, args, reply| pubsub::publish(cx, true, args, reply)),
-    subscription("ssubscribe", |cx, args, reply| pubsub::subscribe(cx, "ssubscribe", args, reply)),
-    subscription("subscribe", |cx, args, reply| pubsub::subscribe(cx, "subscribe", args, reply)),
-    subscription("sunsubscribe", |cx, args, reply| pubsub::subscribe(cx, "sunsubscribe", args, reply)),
-    subscription("unsubscribe", |cx, args, reply| pubsub::subscribe(cx, "unsubscribe", args, reply)),
+    subscription("ssubscribe"),
+    subscription("subscribe"),
+    subscription("sunsubscribe"),
+    subscription("unsubscribe"),
     // Used only within a transaction, where EXEC clears the watches anyway.
     now("unwatch", |_, _, reply| ok(reply)),
     now("wait", admin::wait_now)

@@ -1,6 +1,6 @@
 //! The one way in which a reply or a push for a connection is produced, and the memory that it may take (R203).
 
-use quorate_keyspace::command::{Categories, Command, Flags};
+use quorate_keyspace::command::{Categories, Command, Flags, Props};
 use quorate_keyspace::{Reply, ReplyKind, ReplyMemory, Reservation};
 
 use super::{Connection, OUTPUT_BYTES_MAX, ReplyMode};
@@ -12,7 +12,7 @@ const QUICK_MAX: (usize, usize) = (128, 4 << 10);
 pub(crate) fn is_quick(command: &Command, args: &[&[u8]]) -> bool {
     command.flags.contains(Flags::FAST)
         // Redis calls these fast too, but DBSIZE may count keys and DIGEST reads a whole string.
-        && !matches!(command.name, "dbsize" | "digest")
+        && !command.has(Props::NOT_QUICK)
         && args.len() <= QUICK_MAX.0
         && args.iter().all(|arg| arg.len() <= QUICK_MAX.1)
 }
@@ -21,11 +21,7 @@ pub(crate) fn is_quick(command: &Command, args: &[&[u8]]) -> bool {
 /// those of any read.
 #[inline]
 pub(crate) fn is_compound(command: &Command) -> bool {
-    command.categories.contains(Categories::SCRIPTING)
-        || matches!(
-            command.name,
-            "exec" | "once" | "getex" | "hgetex" | "lmove" | "rpoplpush" | "sort" | "xclaim" | "xautoclaim"
-        )
+    command.categories.contains(Categories::SCRIPTING) || command.has(Props::LARGE_REPLY)
 }
 
 impl Connection {

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use quorate_env::clock;
 use quorate_keyspace::acl::Denied;
-use quorate_keyspace::command::Command;
 use quorate_keyspace::command::admission::{self, Caller, HIDES_INTERNAL_SETTING, Refusal, Route};
+use quorate_keyspace::command::{Command, Nested};
 use quorate_keyspace::level::{self, Behaviour};
 use quorate_keyspace::state::renames::{RENAMES_PREFIX, Renames};
 
@@ -52,7 +52,11 @@ pub(crate) fn admit(
     args: &[&[u8]],
 ) -> Result<(), Refusal> {
     admission::admit(&Gateway { node, connection }, route, command, args)?;
-    if command.name == "once" { check_session(node, connection.auth.user.get(), args) } else { Ok(()) }
+    if command.nested == Nested::Once {
+        check_session(node, connection.auth.user.get(), args)
+    } else {
+        Ok(())
+    }
 }
 
 /// Below cluster version 7, apply does not check who owns a ONCE session. This node refuses a session in which it has seen commands of

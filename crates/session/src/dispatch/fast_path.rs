@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use quorate_keyspace::acl::Acl;
 use quorate_keyspace::command::admission::{Renames, is_plain};
-use quorate_keyspace::command::{self, Categories, Command, Handler};
+use quorate_keyspace::command::{self, Categories, Command, Control, Handler};
 use quorate_keyspace::lost_writes::replays_request;
 use quorate_keyspace::regions::Placement;
 use quorate_replica::{Args, EncodedCommands};
@@ -43,7 +43,7 @@ impl Kind {
             _ if !is_plain(command) => None,
             Handler::Write(_) => Some(Self::Write),
             Handler::Read(_) => Some(Self::Read),
-            Handler::Connection(_) if command.name == "ping" => Some(Self::Ping),
+            Handler::Connection(_) if command.control == Control::Ping => Some(Self::Ping),
             _ => None,
         }
     }
@@ -75,7 +75,7 @@ impl Rules {
             && self.renames.as_ref().is_none_or(|renames| !renames.affects(args[0]))
             && self.routes.as_ref().is_none_or(|routes| {
                 // Most commands without keys depend on the slots of the node.
-                (!command.keys.is_empty() || command.name == "ping")
+                (!command.keys.is_empty() || command.control == Control::Ping)
                     && routes.redirect(command, args).is_none()
             })
             && self.placement.as_ref().is_none_or(|placement| placement.runs_here(command, args))

@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::rc::Rc;
 
-use quorate_keyspace::command::{Command, Flags, Handler};
+use quorate_keyspace::command::{Command, Control, Flags, Handler};
 use quorate_keyspace::{CallContext, CommandError, Keyspace, Reply, ShardSet};
 use quorate_replica::{Client as _, WatchToken};
 use tokio::task::spawn_local;
@@ -164,7 +164,7 @@ impl State {
         }
         if is_replicated(command) {
             queue.subscriptions.note_replicated();
-        } else if replies_with_pushes(command.name) && queue.publishes.is_none() {
+        } else if replies_with_pushes(command) && queue.publishes.is_none() {
             queue.subscriptions.count(&self.connection, command, &args[1..]);
         }
         self.connection.queued.set(Some(queue.transaction.len() + 1));
@@ -284,7 +284,7 @@ fn reply_to_watch(
 
 /// Whether apply executes a queued command on every replica, without the session.
 fn is_replicated(command: &Command) -> bool {
-    command.name != "select" && !matches!(command.handler, Handler::Session | Handler::Container)
+    command.control != Control::Select && !matches!(command.handler, Handler::Session | Handler::Container)
 }
 
 /// Adds a command to a transaction, as a replicated or a local step.
@@ -297,7 +297,7 @@ fn add_step(
 ) {
     let (node, connection) = (node.clone(), connection.clone());
     match command.handler {
-        Handler::Connection(_) if command.name == "select" => {
+        Handler::Connection(_) if command.control == Control::Select => {
             // SELECT applies to the later commands of the transaction, and to the connection only if the transaction is executed.
             let chosen = parse_db(args[1], node.databases());
             queue.db = *chosen.as_ref().unwrap_or(&queue.db);
@@ -317,7 +317,7 @@ fn add_step(
             }));
         }
         _ if is_replicated(command) => queue.transaction.command(queue.db, args),
-        Handler::Session if command.name == "config|set" => {
+        Handler::Session if commands::sets_parameters(command) => {
             commands::set_within_transaction(command, node, connection, &mut queue.transaction, args);
         }
         Handler::Session | Handler::Container if commands::reports_on_node(command) => {
@@ -331,14 +331,14 @@ fn add_step(
                 reply.end(begun, command, &name, CallContext::Transaction, 0);
             }));
         }
-        _ if replies_with_pushes(command.name) => {
+        _ if replies_with_pushes(command) => {
             let step = commands::within_transaction(command, node, connection, args);
             queue.transaction.local(queue.subscriptions.wrap(command, step));
         }
         _ => {
             // The commands after EXEC depend on the connection state that these commands set.
-            queue.tracks |= matches!(command.name, "client|tracking" | "client|caching");
-            queue.selects |= queue.tracks || command.name == "hello";
+            queue.tracks |= matches!(command.control, Control::Tracking | Control::Caching);
+            queue.selects |= queue.tracks || command.control == Control::Hello;
             queue.transaction.local(commands::within_transaction(command, node, connection, args));
         }
     }

@@ -3,7 +3,7 @@
 use quorate_env::Instant;
 use quorate_keyspace::CommandError;
 use quorate_keyspace::command::admission::Route;
-use quorate_keyspace::command::{self, Command, Flags, Handler};
+use quorate_keyspace::command::{self, Command, Control, Flags, Handler, Props};
 use quorate_keyspace::regions::{Destination, Placement, RegionId, Scope};
 use quorate_resp::{Split, encode_command, split_request};
 
@@ -57,13 +57,16 @@ impl State {
         command: &'static Command,
         args: &[&[u8]],
     ) -> Option<Dispatch> {
-        let scope = match command.name {
-            "exec" => return self.route_transaction(placement),
-            "watch" if self.queue.is_some() => return None,
-            "watch" => placement
+        let scope = match command.control {
+            Control::Exec => return self.route_transaction(placement),
+            Control::Watch if self.queue.is_some() => return None,
+            Control::Watch => placement
                 .scope(command, args)
                 .and(self.forwarding.watches_in.get().map_or(Scope::ANYWHERE, Scope::only)),
-            "quorate|region" if runs_in_primary(placement, args) => placement.scope_of_primary(),
+            // By name: the region table decides where the forms of this command run.
+            _ if command.name == "quorate|region" && runs_in_primary(placement, args) => {
+                placement.scope_of_primary()
+            }
             _ => placement.scope(command, args),
         };
         let is_idle = self.connection.in_flight.is_empty();
@@ -73,7 +76,7 @@ impl State {
             return Some(if is_idle { self.read_locally(command, args) } else { Dispatch::WhenIdle });
         }
         let Some(destination) = self.destination(placement, scope) else { return Some(Dispatch::Soon) };
-        if command.name == "watch"
+        if command.control == Control::Watch
             && destination != self.forwarding.watches_in.get()
             && (self.forwarding.watches_in.get().is_some() || self.connection.watched.get() > 0)
         {
@@ -83,9 +86,11 @@ impl State {
         if !is_idle {
             return Some(Dispatch::WhenIdle);
         }
-        let watching = match command.name {
-            "watch" if self.forwarding.watches_in.replace(Some(region)).is_some() => Watching::Continues,
-            "watch" => Watching::Begins,
+        let watching = match command.control {
+            Control::Watch if self.forwarding.watches_in.replace(Some(region)).is_some() => {
+                Watching::Continues
+            }
+            Control::Watch => Watching::Begins,
             _ => Watching::No,
         };
         self.forward(placement, region, command, args, watching);
@@ -109,7 +114,7 @@ impl State {
         let (c, may_block) = (&self.connection, command.may_block(args));
         let mut forwarded = Forwarded {
             may_block,
-            may_write: !command.flags.contains(Flags::READONLY) && command.name != "watch",
+            may_write: !command.flags.contains(Flags::READONLY) && command.control != Control::Watch,
             ..Forwarded::default()
         };
         forwarded.uses_copies = placement.uses_copies(command, args);
@@ -129,9 +134,7 @@ impl State {
     /// Registers the keys that a command may read, for client-side caching. The invalidation comes when the change reaches this region.
     fn track_forwarded(&self, command: &Command, args: &[&[u8]]) {
         let c = &self.connection;
-        let may_read = command.flags.contains(Flags::READONLY)
-            || command.name.starts_with("eval")
-            || command.name == "fcall";
+        let may_read = command.flags.contains(Flags::READONLY) || command.is_script();
         if may_read && c.tracked.borrow().as_ref().is_some_and(|tracked| tracked.wants()) {
             self.node.tracking.register(c, command, args, 0);
         }
@@ -144,7 +147,7 @@ impl State {
             return Dispatch::WhenIdle;
         };
         let is_plain = matches!(command.handler, Handler::Read(_) | Handler::Write(_))
-            && !command.name.starts_with("acl|")
+            && !command.has(Props::NOT_PIPELINED)
             && !self.forwarding.may_block.get()
             && c.modes.reply.get() == ReplyMode::On
             && c.link.borrow().table.is_none()

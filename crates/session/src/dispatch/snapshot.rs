@@ -3,23 +3,24 @@
 use std::rc::Rc;
 
 use quorate_keyspace::batch::BatchBuilder;
-use quorate_keyspace::command::{Command, Flags, Handler};
+use quorate_keyspace::command::{Command, Flags, Handler, Props};
 use quorate_keyspace::{CommandError, keys_of};
 use quorate_replica::Transaction;
 
-use super::{Dispatch, State, runs_within_multi};
+use super::{Dispatch, State};
 use crate::connection::replies::is_quick;
 use crate::connection::snapshot::{Snapshot, is_read};
 
 /// The error for a command that would change data, or read the current keys. A transaction may contain only reads, because it is not
 /// written to the log.
 pub(super) fn refusal(command: &Command, args: &[&[u8]], in_multi: bool) -> Option<CommandError> {
-    let is_allowed = match command.name {
+    let is_allowed = match command.handler {
         _ if is_read(command, args) => true,
-        "watch" | "client|tracking" | "cluster|countkeysinslot" | "cluster|getkeysinslot" => false,
-        _ if in_multi => runs_within_multi(command) || matches!(command.handler, Handler::Connection(_)),
+        _ if command.has(Props::NOT_IN_SNAPSHOT) => false,
+        Handler::Connection(_) if in_multi => true,
+        _ if in_multi => command.has(Props::NOT_QUEUED),
         // Client libraries load a script when EVALSHA_RO fails.
-        "script|load" | "quorate|history" => true,
+        _ if command.has(Props::IN_SNAPSHOT) => true,
         _ => {
             !command.flags.contains(Flags::WRITE)
                 && !matches!(command.handler, Handler::Write(_))

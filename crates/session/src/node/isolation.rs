@@ -12,7 +12,7 @@ use std::time::Duration;
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::UnblockReason;
-use quorate_keyspace::command::{self, Handler};
+use quorate_keyspace::command::{self, Control, Handler, Props, has_props};
 use quorate_replica::NodeId;
 
 use super::Node;
@@ -139,7 +139,7 @@ impl Node {
 /// Whether a blocked command leaves what it is served in the database. Any other must keep waiting: a push
 /// of this node may commit when the quorum returns, and the popped element would be lost.
 fn keeps_its_data(c: &Connection) -> bool {
-    matches!(c.last_command.get(), "xread" | "blmove" | "brpoplpush")
+    has_props(c.last_command.get().as_bytes(), Props::KEEPS_DATA)
 }
 
 /// Whether a client relies on messages or invalidations, which it would miss without any error.
@@ -157,7 +157,9 @@ fn last_command_needed_quorum(c: &Connection) -> bool {
             | Handler::ReadOrBlock { .. }
             | Handler::Write(_)
             | Handler::SessionOrWrite(_) => true,
-            Handler::Session | Handler::Connection(_) | Handler::Container => command.name == "exec",
+            Handler::Session | Handler::Connection(_) | Handler::Container => {
+                command.control == Control::Exec
+            }
         })
 }
 

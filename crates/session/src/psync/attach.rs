@@ -72,14 +72,19 @@ pub(super) fn copies_of(connection: &Connection) -> [u64; 2] {
 }
 
 /// `PSYNC id offset`, `SYNC`
-pub(crate) async fn sync(command: &'static Command, node: Rc<Node>, connection: Rc<Connection>) {
+pub(crate) async fn sync(
+    command: &'static Command,
+    node: Rc<Node>,
+    connection: Rc<Connection>,
+    is_psync: bool,
+) {
     let (at, client) = (node.clone(), connection.clone());
     // A separate task releases the shard locks even if the client disconnects.
     let begun =
         spawn_local(async move { with_consistent_cut(&at.gateway, || begin(command, &at, &client)).await? });
     match begun.await {
         Ok(Ok((redis_replica, files))) => {
-            if let Err(why) = send(&node, &redis_replica, files).await {
+            if let Err(why) = send(&node, &redis_replica, files, is_psync).await {
                 redis_replica.disconnect(&why);
             }
         }
@@ -130,11 +135,12 @@ async fn send(
     node: &Node,
     redis_replica: &RedisReplica,
     [file, measured]: [RdbFile; 2],
+    is_psync: bool,
 ) -> Result<(), String> {
     let connection = &*redis_replica.connection;
     let (options, numbers) = (connection.replconf.get(), copies_of(connection));
     let name = || format!("{:016x}{:016x}{:08x}", node.random(), node.random(), node.random() >> 32);
-    if redis_replica.command.name == "psync" {
+    if is_psync {
         connection.push(format!("+FULLRESYNC {} 0\r\n", name()).as_bytes());
     }
     let mark = if options.capa_eof { name() } else { String::new() };

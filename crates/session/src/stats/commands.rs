@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-use quorate_keyspace::command::{Command, table};
+use quorate_keyspace::command::{Command, Props, table};
 use quorate_replica::Histogram;
 
 /// The counters of one command.
@@ -86,7 +86,7 @@ impl Commands {
             let container = all.add(command);
             for sub in command.subcommands {
                 // Redis treats the subcommands of DEBUG as arguments.
-                if command.name == "debug" {
+                if command.has(Props::DEBUG) {
                     all.put(sub, container);
                 } else {
                     all.add(sub);

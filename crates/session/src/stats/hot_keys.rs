@@ -6,6 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 
 use quorate_env::{Instant, clock};
+use quorate_keyspace::command::Control;
 use quorate_keyspace::{FinishedCommand, Random, SlotSet, keys_of, slot};
 
 use super::top_keys::TopKeys;
@@ -148,7 +149,7 @@ impl HotKeys {
         self.stop_if_due();
         // The commands of a transaction are recorded one by one.
         if self.is_active()
-            && finished.command.name != "exec"
+            && finished.command.control != Control::Exec
             && let Some(collection) = &mut *self.collection.borrow_mut()
         {
             let bytes = (encoded_bytes(finished.args) + finished.reply_bytes) as u64;

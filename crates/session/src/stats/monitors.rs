@@ -86,7 +86,7 @@ impl Monitors {
 
 /// EVAL and FCALL are shown despite their flags, because in Redis they feed the monitors themselves.
 fn is_script(command: &Command) -> bool {
-    matches!(command.name, "eval" | "eval_ro" | "evalsha" | "evalsha_ro" | "fcall" | "fcall_ro")
+    command.is_script()
 }
 
 /// Escapes bytes for a quoted string.

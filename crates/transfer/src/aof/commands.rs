@@ -3,6 +3,7 @@
 use std::io::{BufRead, Read};
 
 use anyhow::{Context, ensure};
+use quorate_keyspace::command::{Control, control_of};
 use quorate_resp::{BULK_BYTES_MAX, parse_integer};
 
 const LINE_BYTES_MAX: u64 = 1024;
@@ -11,12 +12,6 @@ const LINE_BYTES_MAX: u64 = 1024;
 pub(super) struct Command {
     pub(super) offset: u64,
     pub(super) args: Vec<Vec<u8>>,
-}
-
-impl Command {
-    fn is(&self, name: &str) -> bool {
-        self.args[0].eq_ignore_ascii_case(name.as_bytes())
-    }
 }
 
 /// Reads single commands and whole transactions.
@@ -42,8 +37,8 @@ impl<R: BufRead> Reader<R> {
             let Some(command) = args.map(|args| Command { offset, args }) else { return Ok(None) };
             if command.args.is_empty() {
                 // An annotation.
-            } else if command.is("multi") || command.is("exec") {
-                is_in_multi = command.is("multi");
+            } else if let control @ (Control::Multi | Control::Exec) = control_of(&command.args[0]) {
+                is_in_multi = control == Control::Multi;
             } else {
                 commands.push(command);
             }

@@ -12,6 +12,7 @@ use std::io::{BufReader, Read};
 
 use anyhow::{Context, ensure};
 use quorate_data::rdb::file::Checksum;
+use quorate_keyspace::command::{Control, control_of};
 use quorate_resp::{Value, parse_integer};
 
 use crate::file::InputFile;
@@ -154,7 +155,7 @@ impl Replay<'_> {
         self.meter.add(1);
         args.iter().for_each(|arg| self.checksum.update(arg));
         match args {
-            [name, db] if name.eq_ignore_ascii_case(b"select") => self.select(
+            [name, db] if control_of(name) == Control::Select => self.select(
                 parse_integer(db)
                     .and_then(|db| db.try_into().ok())
                     .context("SELECT has an invalid database number")?,

@@ -2,36 +2,25 @@
 
 use quorate_resp::parse_integer;
 
-use super::{Words, is, word};
+use super::{Words, is};
 
 /// The options of SET that compare the old value, each followed by an argument.
 const COMPARISONS: [&str; 4] = ["ifeq", "ifne", "ifdeq", "ifdne"];
 
-/// Rewrites such a command into the form that the source actually executed.
-pub(super) fn normalize(name: &str, words: &mut Words<'_>) {
-    match name {
-        // Valkey does not check the keyword.
-        "hgetdel" | "hpersist" => words[2] = word("FIELDS"),
-        // Valkey doubles the number of fields before it checks it, and that can overflow to the right number.
-        "hsetex" => {
-            let keyword = (2..words.len() - 1).find(|at| is(&words[*at], "fields"));
-            keyword.into_iter().for_each(|at| map_integer(words, at + 1, |count| count & i64::MAX));
-        }
-        // From Redis 7.2 on, only the low 32 bits of the index count.
-        "lset" => map_integer(words, 2, |index| (index as i32).into()),
-        "set" => drop_conflicting_conditions(words),
-        _ => {}
-    }
+/// Valkey doubles the number of fields of HSETEX before it checks it, and that can overflow to the right number.
+pub(super) fn wrap_field_count(words: &mut Words<'_>) {
+    let keyword = (2..words.len() - 1).find(|at| is(&words[*at], "fields"));
+    keyword.into_iter().for_each(|at| map_integer(words, at + 1, |count| count & i64::MAX));
 }
 
-fn map_integer(words: &mut Words<'_>, at: usize, map: impl Fn(i64) -> i64) {
+pub(super) fn map_integer(words: &mut Words<'_>, at: usize, map: impl Fn(i64) -> i64) {
     if let Some(number) = parse_integer(&words[at]).filter(|number| map(*number) != *number) {
         words[at] = map(number).to_string().into_bytes().into();
     }
 }
 
 /// Redis 8 accepts several conditions in some orders. They were met, or the command would not be replicated.
-fn drop_conflicting_conditions(words: &mut Words<'_>) {
+pub(super) fn drop_conflicting_conditions(words: &mut Words<'_>) {
     let (mut conditions, mut at) = (Vec::new(), 3);
     while let Some(option) = words.get(at) {
         let is_comparison = COMPARISONS.iter().any(|name| is(option, name));

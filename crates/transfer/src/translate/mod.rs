@@ -18,6 +18,7 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use anyhow::ensure;
 use quorate_data::rdb::file::payload;
+use quorate_keyspace::command::Props;
 use quorate_keyspace::{command, keys_of};
 use quorate_resp::{ARGS_MAX, Value};
 
@@ -52,6 +53,7 @@ impl Translator<'_> {
     /// Translates one command and sends the result to `to`. The caller handles SELECT, MULTI and EXEC.
     pub(super) fn translate(&self, args: &[&[u8]], to: &mut impl Destination) -> anyhow::Result<()> {
         let name = args[0][..args[0].len().min(64)].to_ascii_lowercase();
+        // By name: the source has commands that the table lacks.
         match &name[..] {
             b"ping" | b"replconf" | b"publish" | b"spublish" => return Ok(()),
             b"function" if !self.options.functions => {
@@ -67,8 +69,10 @@ impl Translator<'_> {
             _ => {}
         }
         let is_replicated = |command: &&command::Command| {
-            let is_known_write = command.is_write() || command.name == "pfcount";
-            is_known_write && !command.may_block(args) && !command.name.starts_with("debug")
+            // Redis replicates PFCOUNT, which caches its result.
+            let is_known_write = command.is_write()
+                || command.flags.contains(command::Flags::READONLY | command::Flags::MAY_REPLICATE);
+            is_known_write && !command.may_block(args) && !command.has(Props::DEBUG)
         };
         match command::resolve(args).ok().filter(is_replicated) {
             Some(command) => self.translate_known(command.name, args, to),
@@ -82,7 +86,7 @@ impl Translator<'_> {
     /// `name` is in lower case, and the arity of the command has been checked.
     fn translate_known(&self, name: &str, args: &[&[u8]], to: &mut impl Destination) -> anyhow::Result<()> {
         let mut words: Words<'_> = args.iter().copied().map(Cow::Borrowed).collect();
-        lenient::normalize(name, &mut words);
+        // By name: these are differences between servers, and not properties of a command.
         match name {
             "restore" | "restore-asking" if matches!(args[3], [MODULE | ARRAY, ..]) => {
                 return self.skip_result("arrays and values of modules", args[1], to);
@@ -102,7 +106,8 @@ impl Translator<'_> {
                 self.send(&[b"DEL", args[2]], to)?;
             }
             "bitop" => return bitmaps::bitop(args, &mut |args| self.send(args, to)),
-            "xadd" | "xtrim" => return self.add_or_trim(args, to),
+            "xadd" => return self.add_or_trim(args, true, to),
+            "xtrim" => return self.add_or_trim(args, false, to),
             "xsetid" => self.allow_last_id(args, to)?,
             // Each primary of a Redis Cluster replicates the same library.
             "function|load" if args.len() == 3 => words.insert(2, word("REPLACE")),
@@ -110,9 +115,32 @@ impl Translator<'_> {
                 words.truncate(3);
                 words.push(word("REPLACE"));
             }
-            "hsetex" | "hgetex" | "saddex" => self.postpone_option_of_members(name, &mut words),
-            _ if ttls::expires_members(name) => return self.expire_members(name, args, to),
-            _ => ttls::postpone(name, args, &mut words),
+            // Valkey does not check the keyword.
+            "hgetdel" | "hpersist" => words[2] = word("FIELDS"),
+            // From Redis 7.2 on, only the low 32 bits of the index count.
+            "lset" => lenient::map_integer(&mut words, 2, |index| (index as i32).into()),
+            "hsetex" => {
+                lenient::wrap_field_count(&mut words);
+                self.postpone_option_of_members(2, &mut words);
+            }
+            "hgetex" | "saddex" => self.postpone_option_of_members(1, &mut words),
+            "set" => {
+                lenient::drop_conflicting_conditions(&mut words);
+                ttls::postpone_option(&mut words, 3);
+            }
+            "getex" | "increx" => ttls::postpone_option(&mut words, 2),
+            "msetex" => ttls::postpone_option_after_pairs(&mut words),
+            "setex" => words = ttls::set_with_ttl("ex", args),
+            "psetex" => words = ttls::set_with_ttl("px", args),
+            "expire" => words = ttls::expire("ex", args),
+            "pexpire" => words = ttls::expire("px", args),
+            "expireat" => words = ttls::expire("exat", args),
+            "pexpireat" => words = ttls::expire("pxat", args),
+            "hexpire" | "sexpire" | "zexpire" => return self.expire_members("ex", args, to),
+            "hpexpire" | "spexpire" | "zpexpire" => return self.expire_members("px", args, to),
+            "hexpireat" | "sexpireat" | "zexpireat" => return self.expire_members("exat", args, to),
+            "hpexpireat" | "spexpireat" | "zpexpireat" => return self.expire_members("pxat", args, to),
+            _ => {}
         }
         self.send(&words.iter().map(|word| &**word).collect::<Vec<_>>(), to)
     }
@@ -121,6 +149,7 @@ impl Translator<'_> {
     fn send(&self, args: &[&[u8]], to: &mut impl Destination) -> anyhow::Result<()> {
         let mut name = args[0];
         if !to.has(name)? {
+            // By name: the destination may have disabled one of the two.
             let synonym = [("del", "UNLINK"), ("unlink", "DEL")].into_iter().find(|(old, _)| is(name, old));
             match synonym {
                 Some((_, synonym)) if to.has(synonym.as_bytes())? => name = synonym.as_bytes(),
@@ -192,6 +221,7 @@ fn split_point(args: &[&[u8]]) -> Option<usize> {
     if args.len() <= ARGS_MAX {
         return None;
     }
+    // By name: only an import splits a command, and an omitted one fails visibly.
     match &args[0].to_ascii_lowercase()[..] {
         b"del" | b"unlink" | b"mset" => Some(1),
         b"lpush" | b"rpush" | b"lpushx" | b"rpushx" | b"sadd" | b"srem" | b"hset" | b"hmset" | b"hdel"

@@ -11,7 +11,12 @@ pub(super) const PRODUCERS: &str =
 
 impl Translator<'_> {
     /// XADD and XTRIM. A primary makes trimming exact but leaves LIMIT in, and it sends the generated ID together with the producer.
-    pub(super) fn add_or_trim(&self, args: &[&[u8]], to: &mut impl Destination) -> anyhow::Result<()> {
+    pub(super) fn add_or_trim(
+        &self,
+        args: &[&[u8]],
+        is_add: bool,
+        to: &mut impl Destination,
+    ) -> anyhow::Result<()> {
         let (head, mut rest) = args.split_at(2);
         let (mut trim, mut is_acked, mut has_threshold, mut has_producer) = (Vec::new(), false, false, false);
         while let Some(option) = rest.first() {
@@ -41,7 +46,7 @@ impl Translator<'_> {
             self.left_out.record(PRODUCERS, Some(args[1]));
         }
         // Quorate's XADD ACKED skips a bounded number of pending entries. XTRIM has no bound, as in Redis.
-        if is(args[0], "xadd") && is_acked && has_threshold {
+        if is_add && is_acked && has_threshold {
             self.send(&[head, rest].concat(), to)?;
             return self.send(&[&[b"XTRIM", args[1]], &trim[..]].concat(), to);
         }

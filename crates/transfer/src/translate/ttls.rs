@@ -32,49 +32,30 @@ fn postponed_amount<'a>(unit: &str, amount: &'a [u8]) -> Cow<'a, [u8]> {
     expiry_ms(unit.as_bytes(), amount).map_or(amount.into(), postponed_word)
 }
 
-/// The option that corresponds to EXPIRE, PEXPIRE, EXPIREAT or PEXPIREAT.
-fn unit_of(name: &str) -> Option<&'static str> {
-    Some(match name {
-        "expire" => "ex",
-        "pexpire" => "px",
-        "expireat" => "exat",
-        "pexpireat" => "pxat",
-        _ => return None,
-    })
-}
-
-/// Whether the command is HEXPIRE or one of its relatives.
-pub(super) fn expires_members(name: &str) -> bool {
-    name.strip_prefix(['h', 's', 'z']).and_then(unit_of).is_some()
-}
-
 /// The argument for `RESTORE … ABSTTL`.
 pub(super) fn restore_ttl<'a>(args: &[&'a [u8]]) -> Cow<'a, [u8]> {
     let unit = if args[4..].iter().any(|arg| is(arg, "absttl")) { "pxat" } else { "px" };
     if args[2] == b"0" { word("0") } else { postponed_amount(unit, args[2]) }
 }
 
-/// Postpones the TTL of a key, if the command sets one.
-pub(super) fn postpone<'a>(name: &str, args: &[&'a [u8]], words: &mut Words<'a>) {
-    match (name, unit_of(name)) {
-        ("set", _) => postpone_option(words, 3),
-        ("getex" | "increx", _) => postpone_option(words, 2),
-        ("msetex", _) => {
-            let keys = parse_integer(args[1]).and_then(|keys| u32::try_from(keys).ok()).unwrap_or(0);
-            postpone_option(words, 2 + 2 * keys as usize);
-        }
-        ("setex" | "psetex", _) => {
-            let time = postponed_amount(if name == "setex" { "ex" } else { "px" }, args[2]);
-            *words = vec![word("SET"), args[1].into(), args[3].into(), word("PXAT"), time];
-        }
-        // Its condition was met, or it would not be replicated.
-        (_, Some(unit)) => *words = vec![word("PEXPIREAT"), args[1].into(), postponed_amount(unit, args[2])],
-        _ => {}
-    }
+/// Translates SETEX or PSETEX. `unit` is the corresponding option of SET.
+pub(super) fn set_with_ttl<'a>(unit: &str, args: &[&'a [u8]]) -> Words<'a> {
+    vec![word("SET"), args[1].into(), args[3].into(), word("PXAT"), postponed_amount(unit, args[2])]
+}
+
+/// Translates EXPIRE or one of its variants. Its condition was met, or it would not be replicated.
+pub(super) fn expire<'a>(unit: &str, args: &[&'a [u8]]) -> Words<'a> {
+    vec![word("PEXPIREAT"), args[1].into(), postponed_amount(unit, args[2])]
+}
+
+/// Postpones the TTL of MSETEX.
+pub(super) fn postpone_option_after_pairs(words: &mut Words<'_>) {
+    let keys = parse_integer(&words[1]).and_then(|keys| u32::try_from(keys).ok()).unwrap_or(0);
+    postpone_option(words, 2 + 2 * keys as usize);
 }
 
 /// Postpones the TTL among the options that begin at `at`.
-fn postpone_option(words: &mut Words<'_>, at: usize) {
+pub(super) fn postpone_option(words: &mut Words<'_>, at: usize) {
     const WITH_VALUE: [&str; 8] = ["ifeq", "ifne", "ifdeq", "ifdne", "byint", "byfloat", "lbound", "ubound"];
     let option_len =
         |rest: &[Cow<'_, [u8]>]| 1 + usize::from(WITH_VALUE.iter().any(|word| is(&rest[0], word)));
@@ -124,9 +105,8 @@ impl Translator<'_> {
         ms.min(MEMBER_MS_MAX)
     }
 
-    /// Postpones the TTL of HSETEX, HGETEX and SADDEX, whose options may come before or after the elements.
-    pub(super) fn postpone_option_of_members(&self, name: &str, words: &mut Words<'_>) {
-        let width = if name == "hsetex" { 2 } else { 1 };
+    /// Postpones the TTL of HSETEX, HGETEX and SADDEX, whose options may come before or after the elements of `width` words.
+    pub(super) fn postpone_option_of_members(&self, width: usize, words: &mut Words<'_>) {
         if let Some(ms) = take_expiry(words, 2, |rest| list_len(rest, width).unwrap_or(1)) {
             let time = postponed_word(self.member_ms(ms, &words[1]));
             words.splice(2..2, [word("PXAT"), time]);
@@ -137,13 +117,13 @@ impl Translator<'_> {
     /// condition.
     pub(super) fn expire_members(
         &self,
-        name: &str,
+        unit: &str,
         args: &[&[u8]],
         to: &mut impl Destination,
     ) -> anyhow::Result<()> {
-        let (family, key) = (name[..1].to_ascii_uppercase(), args[1]);
+        let (family, key) = (char::from(args[0][0]).to_ascii_uppercase(), args[1]);
         let list = (3..args.len()).find_map(|at| Some(at..at + list_len(&args[at..], 1)?));
-        let ms = unit_of(&name[1..]).and_then(|unit| expiry_ms(unit.as_bytes(), args[2]));
+        let ms = expiry_ms(unit.as_bytes(), args[2]);
         let Some((list, ms)) = list.zip(ms) else { return self.send(args, to) };
         let (ms, mut options) = (self.member_ms(ms, key), [&args[3..list.start], &args[list.end..]].concat());
         let [xx, gt, lt] = ["xx", "gt", "lt"].map(|flag| options.iter().any(|option| is(option, flag)));

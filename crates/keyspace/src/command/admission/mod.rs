@@ -23,7 +23,7 @@ use quorate_inject::{Bug, is_injected};
 use super::permissions::Denied;
 use crate::command::context::check_blocking_size;
 use crate::command::lookup::resolve_at;
-use crate::command::{Categories, Command, Flags, Handler, Props};
+use crate::command::{Categories, Command, Control, Flags, Handler, Nested, Props, is_once};
 
 pub use self::{
     applying::HIDES_INTERNAL_SETTING,
@@ -154,18 +154,17 @@ fn admit_special(
     args: &[&[u8]],
 ) -> Result<(), Refusal> {
     command.limits.map_or(Ok(()), |check| check(args))?;
-    match command.name {
-        "once" => admit_once_inner(caller, route, args),
-        "qadd" | "qsaga" => {
+    match command.nested {
+        Nested::Once => admit_once_inner(caller, route, args),
+        Nested::Job | Nested::Saga => {
             let depth = if let Route::NewJob(depth) = route { depth + 1 } else { 1 };
             nested::calls(command, args).try_for_each(|text| admit_new_job(caller, depth, text))
         }
-        "xreadgroup" => Ok(check_blocking_read(route, command, args, args)?),
         _ if command.has(Props::DEBUG) && !caller.may_debug(route) => Err(DEBUG_NOT_ALLOWED.into()),
         _ if matches!(route, Route::NewJob(_)) && secrets::has_password(command, args) => {
             Err(PASSWORD_IN_JOB.into())
         }
-        _ => Ok(()),
+        _ => Ok(check_blocking_read(route, command, args, args)?),
     }
 }
 
@@ -173,7 +172,7 @@ fn admit_once_inner(caller: &impl Caller, route: Route, args: &[&[u8]]) -> Resul
     let Some(line) = once_inner(args).filter(|_| !is_injected(Bug::NestedCommandUnchecked)) else {
         return Ok(());
     };
-    if line[0].eq_ignore_ascii_case(b"once") {
+    if is_once(line[0]) {
         return Err(ONCE_IN_ONCE.into());
     }
     let command = resolve_at(caller.level(), line)?;
@@ -183,7 +182,7 @@ fn admit_once_inner(caller: &impl Caller, route: Route, args: &[&[u8]]) -> Resul
         refusal => refusal,
     })?;
     // SELECT would reply OK without selecting anything.
-    if !runs_in_apply(command) || command.name == "select" {
+    if !runs_in_apply(command) || command.control == Control::Select {
         return Err(SESSION_ONLY.into());
     }
     Ok(check_blocking_read(route, command, line, args)?)

@@ -1,25 +1,25 @@
 //! Finds the command lines that are nested in a command line.
 
-use crate::command::Command;
+use crate::command::{Command, Nested, is_once};
 
 /// The command line that `ONCE session n` wraps, if `args` is such a line.
 #[must_use]
 pub fn once_inner<'a, 'b>(args: &'a [&'b [u8]]) -> Option<&'a [&'b [u8]]> {
     match args {
-        [name, _, _, line @ ..] if !line.is_empty() && name.eq_ignore_ascii_case(b"ONCE") => Some(line),
+        [name, _, _, line @ ..] if !line.is_empty() && is_once(name) => Some(line),
         _ => None,
     }
 }
 
 /// The texts that a line of QADD or QSAGA marks with CALL. The handler reports syntax errors.
 pub(super) fn calls<'a>(command: &Command, args: &[&'a [u8]]) -> impl Iterator<Item = &'a [u8]> {
-    let mut text = args.get(2).copied().filter(|_| command.name == "qadd");
+    let mut text = args.get(2).copied().filter(|_| command.nested == Nested::Job);
     let (mut options, mut calls) = (args.iter().skip(3), Vec::new());
     while let Some(option) = options.next() {
         let is = |name: &str| option.eq_ignore_ascii_case(name.as_bytes());
         if is("CALL") {
             calls.extend(text.take());
-        } else if command.name == "qsaga" && (is("STEP") || is("UNDO")) {
+        } else if command.nested == Nested::Saga && (is("STEP") || is("UNDO")) {
             text = options.next().copied();
         } else if !is("REPLACE") {
             // Every other option has a value.

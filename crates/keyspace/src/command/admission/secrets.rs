@@ -1,6 +1,6 @@
 //! Selects the commands for the audit log, and redacts secret arguments for the audit log, MONITOR and SLOWLOG.
 
-use crate::command::{Command, Props, Secrets, named};
+use crate::command::{Command, Nested, Props, Secrets, named};
 
 /// Replaces a secret.
 const REDACTED: &[u8] = b"(redacted)";
@@ -49,9 +49,9 @@ pub fn redacted_args<'a>(command: &Command, args: &[&'a [u8]], is_secret: IsSecr
 
 /// The index at which the nested command line starts, for a command that takes one.
 fn offset_of_inner_line(command: &Command) -> Option<usize> {
-    match command.name {
-        "once" | "acl|dryrun" | "quorate|at" => Some(3),
-        "command|getkeys" | "command|getkeysandflags" => Some(2),
+    match command.nested {
+        Nested::Once | Nested::PastRead => Some(3),
+        Nested::Inspected(at) => Some(at),
         _ => None,
     }
 }

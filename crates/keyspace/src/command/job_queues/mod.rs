@@ -26,6 +26,7 @@ use super::blocking::parse_timeout_ms;
 use super::context::WriteCtx;
 use super::locks::{NO_CLAIM, parse_duration};
 use super::reply::Reply;
+use crate::command::is_once;
 use crate::state::blocked_clients::{BlockRequest, BlockedOn};
 use crate::state::events::NotifyFlags;
 use crate::state::keyspace::{Expiry, Keyspace};
@@ -203,7 +204,7 @@ fn add(ctx: &mut WriteCtx<'_>, key: &[u8], job: Job, replace: bool, reply: &mut 
 /// The GROUP of a blocked QPOP.
 pub(crate) fn qpop_group(args: &[Box<[u8]>]) -> Option<&[u8]> {
     // The QPOP may be wrapped in ONCE.
-    let options = if is(args.first()?, "ONCE") { 6 } else { 3 };
+    let options = if is_once(args.first()?) { 6 } else { 3 };
     let (pairs, _) = args.get(options..)?.as_chunks::<2>();
     pairs.iter().find(|[option, _]| is(option, "GROUP")).map(|[_, group]| &**group)
 }

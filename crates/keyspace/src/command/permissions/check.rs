@@ -4,7 +4,9 @@ use quorate_data::error::CommandError;
 use quorate_data::level::{Behaviour, NEWEST, behaviour};
 use smallvec::SmallVec;
 
-use crate::command::{Command, Flags, KeyFlags, KeyPositions, Props, flags_by_arguments, named};
+use crate::command::{
+    Command, Control, Flags, KeyFlags, KeyPositions, Props, SubscriptionKind, flags_by_arguments, named,
+};
 use crate::state::users::{Access, Acl, NODE_USER, Name, Selector, User};
 
 /// The kind of permission that is missing.
@@ -267,10 +269,9 @@ fn keys_of(command: &Command, args: &[&[u8]], level: &'static Behaviour) -> Smal
 
 /// The indexes of the channels of a command line, and whether they are patterns.
 fn channels_of(command: &Command, args: &[&[u8]]) -> Option<(std::ops::Range<usize>, bool)> {
-    match command.name {
-        "publish" | "spublish" => Some((1..2.min(args.len()), false)),
-        "subscribe" | "ssubscribe" => Some((1..args.len(), false)),
-        "psubscribe" => Some((1..args.len(), true)),
+    match command.control {
+        Control::Publish => Some((1..2.min(args.len()), false)),
+        Control::Subscribe(kind) => Some((1..args.len(), kind == SubscriptionKind::Pattern)),
         _ => None,
     }
 }

@@ -19,7 +19,7 @@ use quorate_inject::{Bug, is_injected};
 
 use super::idempotent_retries::put_result_step;
 use super::participant::put_step;
-use crate::command::{self, Command, Flags, Handler, Props};
+use crate::command::{self, Command, Flags, Handler, Nested, Props};
 use crate::state::access_set::{AllKeys, CommandMark};
 use crate::state::cache_leases::DbKey;
 use crate::state::change_capture::Capture;
@@ -100,18 +100,22 @@ impl Keyspace {
         let (touched, Some(begun)) = (access_set.take_shards(), access_set.running.pop()) else { return };
         let teller = access_set.publisher;
         let done = ExecutedCommand { command, db, args, token: begun.token, seed, events: &news };
-        match command.name {
-            "eval" | "evalsha" | "eval_ro" | "evalsha_ro" | "fcall" | "fcall_ro" => {
+        match command.nested {
+            Nested::Script(_) => {
                 if self.scripts.sources_len() > begun.scripts {
                     self.put_line(SCRIPT_SHARD, &done, &[b"\0script", args[1]]);
                 }
                 return;
             }
             // The wrapped command has its own steps.
-            "once" if args.len() > 1 => return,
-            "\0call" => return,
+            Nested::Once if args.len() > 1 => return,
+            Nested::DueJob => return,
             // These change keys that are not loaded in the workspace.
-            "flushall" | "flushdb" | "swapdb" | "script|flush" | "debug|populate" | "\0capture" => {
+            _ if matches!(
+                command.name,
+                "flushall" | "flushdb" | "swapdb" | "script|flush" | "debug|populate" | "\0capture"
+            ) =>
+            {
                 self.needs_all(AllKeys::Locked)
             }
             _ => {}

@@ -44,6 +44,9 @@ pub(crate) const fn session(family: Family, name: &'static str, arity: i32, flag
         key_flags_by: None,
         limits: None,
         in_scripts: None,
+        nested: Nested::None,
+        control: Control::None,
+        only_reports: None,
         handler: Handler::Session,
     }
 }
@@ -122,6 +125,9 @@ setters! {
     summary: &'static str,
     tips: &'static [&'static str],
     arguments: &'static [Argument],
+    only_reports: ArgsPredicate => Some,
+    control: Control,
+    nested: Nested,
     in_scripts: ReadFn => Some,
     limits: ArgsCheck => Some,
     key_flags_by: KeyFlagsFn => Some,

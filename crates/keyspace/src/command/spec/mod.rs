@@ -102,6 +102,12 @@ pub struct Command {
     pub limits: Option<ArgsCheck>,
     /// For a command of the session: the handler for scripts, which returns only replicated data (R13).
     pub in_scripts: Option<ReadFn>,
+    /// The commands that it contains.
+    pub nested: Nested,
+    /// Its meaning for the state of a connection.
+    pub control: Control,
+    /// For an audited command: whether the arguments only ask for a report. Monitoring tools repeat those, so the audit log omits them.
+    pub only_reports: Option<ArgsPredicate>,
     /// What executes it.
     pub handler: Handler,
 }
@@ -112,6 +118,21 @@ impl Command {
     #[must_use]
     pub fn has(&self, props: Props) -> bool {
         self.props.intersects(props)
+    }
+
+    /// Whether it runs a script or a function.
+    #[must_use]
+    pub fn is_script(&self) -> bool {
+        matches!(self.nested, Nested::Script(_))
+    }
+
+    /// The source of its script, unless that can only read.
+    #[must_use]
+    pub fn writing_script(&self) -> Option<ScriptSource> {
+        match self.nested {
+            Nested::Script(source) if !self.flags.contains(Flags::READONLY) => Some(source),
+            _ => None,
+        }
     }
 
     /// Whether the command may block with these arguments.

@@ -56,6 +56,45 @@ bitflags! {
         const SCRIPT_CACHE = 1 << 23;
         /// It updates the access time of its keys despite CLIENT NO-TOUCH.
         const TOUCHES = 1 << 24;
+
+        /// MULTI does not queue it.
+        const NOT_QUEUED = 1 << 25;
+        /// It needs the executor despite its `FAST` flag (R20).
+        const NOT_QUICK = 1 << 26;
+        /// It does not join the commands that are in flight to another region.
+        const NOT_PIPELINED = 1 << 27;
+        /// It takes the write path, but its reply may be as large as that of any read.
+        const LARGE_REPLY = 1 << 28;
+        /// It runs before the node has caught up, and on a witness.
+        const WHILE_LOADING = 1 << 29;
+        /// Like `WHILE_LOADING`, for the forms that only report.
+        const REPORTS_WHILE_LOADING = 1 << 30;
+        /// It runs on a witness.
+        const ON_WITNESS = 1 << 31;
+        /// It runs in RESP2 subscriber mode.
+        const WHILE_SUBSCRIBED = 1 << 32;
+        /// It runs during CLIENT PAUSE, so that clients can end the pause and operators can inspect the node.
+        const IGNORES_PAUSE = 1 << 33;
+        /// It runs while a snapshot is open, although it writes or names a key.
+        const IN_SNAPSHOT = 1 << 34;
+        /// It does not run while a snapshot is open, because it depends on the current keys.
+        const NOT_IN_SNAPSHOT = 1 << 35;
+        /// It loads a missing key from its origin.
+        const READS_THROUGH = 1 << 36;
+        /// It blocks, and what it then returns stays in the database.
+        const KEEPS_DATA = 1 << 37;
+        /// It waits for other nodes, and the statistics do not count that time.
+        const UNTIMED = 1 << 38;
+        /// For the proxy: it neither returns nor changes data.
+        const NO_DATA = 1 << 39;
+        /// For the proxy: it may wait indefinitely without the `BLOCKING` flag.
+        const WAITS = 1 << 40;
+        /// For the proxy: it sets connection state that can be set again on another node.
+        const SETS_STATE = 1 << 41;
+        /// For the proxy: it asks for redirects or notifications that name other nodes.
+        const NAMES_NODES = 1 << 42;
+        /// For the proxy: it binds the connection to its node.
+        const PINS = 1 << 43;
     }
 }
 
@@ -87,4 +126,70 @@ pub enum KeyScan {
     Count,
     /// A random one.
     Random,
+}
+
+/// How a command contains other commands.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Nested {
+    /// It contains none.
+    None,
+    /// It runs a script or a function, which may access any key.
+    Script(ScriptSource),
+    /// It runs the line after its session and its number.
+    Once,
+    /// It runs the read after its time, on past data.
+    PastRead,
+    /// It reports on the line from this index on, and does not run it.
+    Inspected(usize),
+    /// It adds a job, whose text may be a command line.
+    Job,
+    /// It adds a saga, whose steps may be command lines.
+    Saga,
+    /// It runs the line of a job.
+    DueJob,
+}
+
+/// What the first argument of a script command is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ScriptSource {
+    /// The source.
+    Text,
+    /// The SHA-1 of the source.
+    Sha,
+    /// The name of a function.
+    Function,
+}
+
+/// The input that a command is to the state machine of a connection, in a session and in the proxy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "each variant is named after its commands")]
+pub enum Control {
+    None,
+    Multi,
+    Exec,
+    Discard,
+    Watch,
+    Unwatch,
+    Reset,
+    Select,
+    Ping,
+    Auth,
+    Hello,
+    Tracking,
+    Caching,
+    ReadOnly(bool),
+    Publish,
+    Subscribe(SubscriptionKind),
+    Unsubscribe(SubscriptionKind),
+}
+
+/// The kind of a subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum SubscriptionKind {
+    /// SUBSCRIBE
+    Channel,
+    /// PSUBSCRIBE
+    Pattern,
+    /// SSUBSCRIBE
+    Shard,
 }

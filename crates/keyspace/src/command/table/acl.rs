@@ -3,7 +3,7 @@
 use super::*;
 use crate::command::acl;
 
-const ACL: Family = Family::new(Group::Server, categories!(), props!());
+const ACL: Family = Family::new(Group::Server, categories!(), props!(NOT_PIPELINED));
 
 const NO_ACL_FILE: &str = "Fails, as in Redis without an ACL file. Users are stored in the Raft log, and are durable when ACL \
      SETUSER replies.";
@@ -32,6 +32,7 @@ static ACL_SUBCOMMANDS: &[Command] = &[
         .arguments(&[arg("username", "string").multiple()])
         .note("Takes effect on each node as soon as that node applies the command."),
     read(ACL, "acl|dryrun", -4, ADMIN, acl::dryrun)
+        .nested(Nested::Inspected(3))
         .since("7.0.0")
         .summary("Tells whether a user may do what a command line says, without doing it.")
         .arguments(&[

@@ -37,6 +37,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .note("Any node scans all shards. The cursor is a number, as in SCAN."),
     session(CLUSTER, "readonly", 1, flags!(LOADING STALE FAST))
         .categories(categories!(CONNECTION))
+        .control(Control::ReadOnly(true))
         .since("3.0.0")
         .summary("Lets a follower answer this connection's reads.")
         .note(
@@ -46,12 +47,14 @@ pub(super) static COMMANDS: &[Command] = &[
         ),
     session(CLUSTER, "readwrite", 1, flags!(LOADING STALE FAST))
         .categories(categories!(CONNECTION))
+        .control(Control::ReadOnly(false))
         .since("3.0.0")
         .summary("Asks for linearizable reads again."),
 ];
 
 static CLUSTER_SUBCOMMANDS: &[Command] = &[
     session(CLUSTER, "cluster|countkeysinslot", 3, flags!(STALE))
+        .props(props!(NOT_IN_SNAPSHOT))
         .since("3.0.0")
         .complexity("O(N) in the number of keys")
         .summary("Counts the keys of a slot.")
@@ -66,6 +69,7 @@ static CLUSTER_SUBCOMMANDS: &[Command] = &[
              leader always needs a majority.",
         ),
     session(CLUSTER, "cluster|getkeysinslot", 4, flags!(STALE))
+        .props(props!(NOT_IN_SNAPSHOT))
         .since("3.0.0")
         .complexity("O(N) in the number of keys")
         .summary("Lists keys of a slot.")

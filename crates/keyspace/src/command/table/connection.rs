@@ -4,7 +4,8 @@ use super::*;
 use crate::command::connection;
 
 const CONNECTION: Family = Family::new(Group::Connection, categories!(CONNECTION), props!());
-const CLIENT: Family = Family::new(Group::Connection, categories!(CONNECTION), props!());
+const CLIENT: Family =
+    Family::new(Group::Connection, categories!(CONNECTION), props!(ON_WITNESS IGNORES_PAUSE));
 
 const CLIENT_TYPE: Argument = one_of(
     "client-type",
@@ -55,7 +56,9 @@ const CLIENT_FILTERS: Argument = one_of(
 
 pub(super) static COMMANDS: &[Command] = &[
     session(CONNECTION, "auth", -2, flags!(NOSCRIPT LOADING STALE FAST NO_AUTH ALLOW_BUSY))
+        .props(props!(IGNORES_PAUSE SETS_STATE))
         .secrets(Secrets::Arguments)
+        .control(Control::Auth)
         .complexity("O(N) in the number of passwords of the user")
         .summary("Proves who the client is.")
         .arguments(&[arg("username", "string").optional(), arg("password", "string")])
@@ -65,10 +68,13 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("2.4.0")
         .summary("Container for commands about connections."),
     connection(CONNECTION, "echo", 2, flags!(LOADING STALE FAST), connection::echo)
+        .props(props!(NO_DATA))
         .summary("Answers the given text.")
         .arguments(&[arg("message", "string")]),
     session(CONNECTION, "hello", -1, flags!(NOSCRIPT LOADING STALE FAST NO_AUTH ALLOW_BUSY))
+        .props(props!(IGNORES_PAUSE SETS_STATE))
         .secrets(Secrets::Options(1, &[("auth", 2)]))
+        .control(Control::Hello)
         .since("6.0.0")
         .summary("Chooses the protocol, and may authenticate and name the connection.")
         .arguments(&[block(
@@ -84,15 +90,22 @@ pub(super) static COMMANDS: &[Command] = &[
         .optional()])
         .note("Reports the Redis version whose replies Quorate follows."),
     connection(CONNECTION, "ping", -1, flags!(FAST), connection::ping)
+        .props(props!(ON_WITNESS WHILE_SUBSCRIBED NO_DATA))
+        .control(Control::Ping)
         .summary("Answers PONG or the given text.")
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
         .arguments(&[arg("message", "string").optional()]),
     session(CONNECTION, "quit", -1, flags!(NOSCRIPT LOADING STALE FAST NO_AUTH ALLOW_BUSY))
+        .props(props!(NOT_QUEUED WHILE_SUBSCRIBED IGNORES_PAUSE PINS))
         .summary("Closes the connection."),
     session(CONNECTION, "reset", 1, flags!(NOSCRIPT LOADING STALE FAST NO_AUTH ALLOW_BUSY))
+        .props(props!(NOT_QUEUED WHILE_SUBSCRIBED IGNORES_PAUSE SETS_STATE))
+        .control(Control::Reset)
         .since("6.2.0")
         .summary("Sets the connection back to how it began."),
     connection(CONNECTION, "select", 2, flags!(LOADING STALE FAST), connection::select)
+        .props(props!(SETS_STATE))
+        .control(Control::Select)
         .summary("Chooses the database of the connection.")
         .arguments(&[arg("index", "integer")])
         .note("The number of databases is set by `databases` when the first node starts."),
@@ -100,6 +113,7 @@ pub(super) static COMMANDS: &[Command] = &[
 
 static CLIENT_SUBCOMMANDS: &[Command] = &[
     session(CLIENT, "client|caching", 3, flags!(NOSCRIPT LOADING STALE))
+        .control(Control::Caching)
         .since("6.0.0")
         .summary("Says whether the client keeps what the next command reads.")
         .arguments(&[one_of("mode", &[token("yes", "YES"), token("no", "NO")])]),
@@ -143,6 +157,7 @@ static CLIENT_SUBCOMMANDS: &[Command] = &[
         ),
     session(CLIENT, "client|maint_notifications", -3, flags!(NOSCRIPT LOADING STALE))
         .level(6)
+        .props(props!(NAMES_NODES))
         .since("8.0.0")
         .summary("Has the connection told before a planned failover, and before its node stops.")
         .arguments(&[
@@ -151,10 +166,12 @@ static CLIENT_SUBCOMMANDS: &[Command] = &[
         ])
         .note("See [maintenance](../operations/maintenance.md)."),
     session(CLIENT, "client|no-evict", 3, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .props(props!(SETS_STATE))
         .since("7.0.0")
         .summary("Exempts the connection from being closed for its memory.")
         .arguments(&[one_of("enabled", &[token("on", "ON"), token("off", "OFF")])]),
     session(CLIENT, "client|no-touch", 3, flags!(NOSCRIPT LOADING STALE))
+        .props(props!(SETS_STATE))
         .since("7.2.0")
         .summary("Lets the connection's reads leave no trace in usage data.")
         .arguments(&[one_of("enabled", &[token("on", "ON"), token("off", "OFF")])])
@@ -170,6 +187,7 @@ static CLIENT_SUBCOMMANDS: &[Command] = &[
             "Pauses the clients of this node. Keys still expire, because other nodes keep serving clients.",
         ),
     session(CLIENT, "client|reply", 3, flags!(NOSCRIPT LOADING STALE))
+        .props(props!(PINS))
         .since("3.2.0")
         .summary("Says whether the connection wants replies.")
         .arguments(&[one_of(
@@ -177,6 +195,7 @@ static CLIENT_SUBCOMMANDS: &[Command] = &[
             &[token("on", "ON"), token("off", "OFF"), token("skip", "SKIP")],
         )]),
     session(CLIENT, "client|setinfo", 4, flags!(NOSCRIPT LOADING STALE))
+        .props(props!(SETS_STATE))
         .since("7.2.0")
         .summary("Notes the name or version of the client's library.")
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
@@ -185,10 +204,13 @@ static CLIENT_SUBCOMMANDS: &[Command] = &[
             &[arg("libname", "string").after("LIB-NAME"), arg("libver", "string").after("LIB-VER")],
         )]),
     session(CLIENT, "client|setname", 3, flags!(NOSCRIPT LOADING STALE))
+        .props(props!(SETS_STATE))
         .since("2.6.9")
         .summary("Names the connection.")
         .arguments(&[arg("connection-name", "string")]),
     session(CLIENT, "client|tracking", -3, flags!(NOSCRIPT LOADING STALE))
+        .props(props!(NOT_IN_SNAPSHOT PINS))
+        .control(Control::Tracking)
         .since("6.0.0")
         .summary("Has the client told when keys change whose values it keeps.")
         .arguments(&[

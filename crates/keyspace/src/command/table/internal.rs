@@ -81,6 +81,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Writes down a change of a key of another shard."),
     internal("\0call", -4, 6, internal::call)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .nested(Nested::DueJob)
         .summary("Executes the command of a job in a cross-shard transaction."),
     internal("\0called", -3, 6, internal::called)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])

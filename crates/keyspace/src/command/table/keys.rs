@@ -333,6 +333,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .note("The same as DEL: both free memory incrementally."),
     session(GENERIC, "wait", 3, flags!(NOSCRIPT))
         .categories(categories!(CONNECTION))
+        .props(props!(UNTIMED WAITS))
         .since("3.0.0")
         .summary("Waits until replicas have what the connection wrote.")
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])
@@ -343,6 +344,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ),
     session(GENERIC, "waitaof", 4, flags!(NOSCRIPT))
         .categories(categories!(CONNECTION))
+        .props(props!(UNTIMED WAITS))
         .since("7.2.0")
         .summary("Waits until the disks of replicas have what the connection wrote.")
         .tips(&["request_policy:all_shards", "response_policy:agg_min"])

@@ -20,6 +20,7 @@ const fn numbered(position: usize) -> KeySpec {
 pub(super) static COMMANDS: &[Command] = &[
     write(LIST, "blmove", 6, flags!(WRITE DENYOOM BLOCKING), lists::blmove)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))])
+        .props(props!(KEEPS_DATA))
         .since("6.2.0")
         .summary("Moves an element from one list to another; waits for one if there is none.")
         .arguments(&[
@@ -62,6 +63,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0).multiple(), arg("timeout", "double")]),
     write(LIST, "brpoplpush", 4, flags!(WRITE DENYOOM BLOCKING), lists::brpoplpush)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))])
+        .props(props!(KEEPS_DATA))
         .since("2.2.0")
         .summary(
             "Moves the last element of a list to the beginning of another; waits for one if there is none.",
@@ -90,6 +92,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0)]),
     write(LIST, "lmove", 5, flags!(WRITE DENYOOM), lists::lmove)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))])
+        .props(props!(LARGE_REPLY))
         .since("6.2.0")
         .summary("Moves an element from one list to another.")
         .arguments(&[key("source", 0), key("destination", 1), end("wherefrom"), end("whereto")]),
@@ -161,6 +164,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0), arg("count", "integer").optional()]),
     write(LIST, "rpoplpush", 3, flags!(WRITE DENYOOM), lists::rpoplpush)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))])
+        .props(props!(LARGE_REPLY))
         .since("1.2.0")
         .summary("Moves the last element of a list to the beginning of another.")
         .arguments(&[key("source", 0), key("destination", 1)]),

@@ -107,7 +107,7 @@ pub(super) static WITH_VALUES: &[Command] = &[
     write(HASH, "hgetex", -5, flags!(WRITE FAST), member_ttl::hgetex)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
-        .props(props!(READS_DATA))
+        .props(props!(READS_DATA LARGE_REPLY))
         .since("8.0.0")
         .complexity("O(log(N)) for each one that is named")
         .summary("Returns values of fields of a hash, and changes when they expire.")

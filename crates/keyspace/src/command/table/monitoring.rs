@@ -19,6 +19,7 @@ const PRIMARY: &[Argument] = &[one_of(
 pub(super) static COMMANDS: &[Command] = &[
     container(SERVER, "commandlog", flags!(), COMMANDLOG_SUBCOMMANDS)
         .level(7)
+        .props(props!(WHILE_LOADING))
         .since("8.1.0")
         .complexity("Depends on subcommand.")
         .summary("Container for the logs of slow commands, large requests and large replies."),
@@ -56,6 +57,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("Depends on subcommand.")
         .summary("Container for commands about modules, which there are none of."),
     session(SERVER, "monitor", 1, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .props(props!(PINS))
         .summary("Shows all commands that the node is given.")
         .note(
             "Shows the clients of this node. Arguments larger than 1 MiB are truncated. A connection in \
@@ -150,6 +152,7 @@ static SLOWLOG_SUBCOMMANDS: &[Command] = &[
 static COMMANDLOG_SUBCOMMANDS: &[Command] = &[
     session(SERVER, "commandlog|get", 4, flags!(ADMIN NOSCRIPT LOADING STALE))
         .level(7)
+        .props(props!(WHILE_LOADING))
         .since("8.1.0")
         .complexity("O(N) in the number of entries returned")
         .summary("Returns the newest entries of a log.")
@@ -158,16 +161,19 @@ static COMMANDLOG_SUBCOMMANDS: &[Command] = &[
         .note("Shows the commands of this node's clients. The type `slow` is SLOWLOG."),
     session(SERVER, "commandlog|help", 2, flags!(LOADING STALE))
         .level(7)
+        .props(props!(WHILE_LOADING))
         .since("8.1.0")
         .summary("Lists the subcommands."),
     session(SERVER, "commandlog|len", 3, flags!(ADMIN NOSCRIPT LOADING STALE))
         .level(7)
+        .props(props!(WHILE_LOADING))
         .since("8.1.0")
         .summary("Counts the entries of a log.")
         .tips(&["request_policy:all_nodes", "response_policy:agg_sum", "nondeterministic_output"])
         .arguments(&[COMMANDLOG_TYPE]),
     session(SERVER, "commandlog|reset", 3, flags!(ADMIN NOSCRIPT LOADING STALE))
         .level(7)
+        .props(props!(WHILE_LOADING))
         .since("8.1.0")
         .complexity("O(N) in the number of entries")
         .summary("Removes all entries of a log.")

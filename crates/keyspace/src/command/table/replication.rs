@@ -3,7 +3,7 @@
 
 use super::*;
 
-const SERVER: Family = Family::new(Group::Server, categories!(), props!());
+const SERVER: Family = Family::new(Group::Server, categories!(), props!(PINS));
 
 pub(super) static COMMANDS: &[Command] = &[
     session(SERVER, "psync", -3, flags!(ADMIN NOSCRIPT NO_ASYNC_LOADING NO_MULTI))

@@ -4,8 +4,8 @@ use super::*;
 use crate::command::{connection, databases, introspect, node_queries};
 
 const SERVER: Family = Family::new(Group::Server, categories!(), props!());
-const COMMAND: Family = Family::new(Group::Server, categories!(CONNECTION), props!());
-const QUORATE: Family = Family::new(Group::Cluster, categories!(), props!());
+const COMMAND: Family = Family::new(Group::Server, categories!(CONNECTION), props!(WHILE_LOADING));
+const QUORATE: Family = Family::new(Group::Cluster, categories!(), props!(IGNORES_PAUSE));
 
 const FLUSH: &str = "ASYNC and SYNC behave the same: memory is freed incrementally. \
      [SLOTS](quorate-commands.md#flushall-flushdb) limits it to some slots.";
@@ -41,7 +41,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Container for commands about parameters."),
     read(SERVER, "dbsize", 1, flags!(READONLY FAST), databases::dbsize)
         .categories(categories!(KEYSPACE))
-        .props(props!(ALL_KEYS))
+        .props(props!(ALL_KEYS NOT_QUICK))
         .scans(KeyScan::Count)
         .summary("Counts the keys of the database.")
         .tips(&["request_policy:all_shards", "response_policy:agg_sum"])
@@ -62,7 +62,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .note(FLUSH),
     session(SERVER, "info", -1, flags!(LOADING STALE))
         .categories(categories!(DANGEROUS))
-        .props(props!(ALL_KEYS))
+        .props(props!(ALL_KEYS WHILE_LOADING IGNORES_PAUSE NO_DATA))
         .in_scripts(node_queries::info)
         .summary("Tells how the server fares.")
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
@@ -83,6 +83,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Container for what Redis does not have."),
     session(SERVER, "role", 1, flags!(NOSCRIPT LOADING STALE FAST))
         .categories(categories!(DANGEROUS ADMIN))
+        .props(props!(WHILE_LOADING))
         .since("2.8.12")
         .summary("Tells the part this node plays in replication.")
         .note("The leader reports `master`, other nodes report `slave`. Offsets are Raft log indexes."),
@@ -91,7 +92,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Has the node write a snapshot, and waits for it.")
         .note("Like BGSAVE, but waits until the snapshot is complete."),
     session(SERVER, "shutdown", -1, flags!(ADMIN NOSCRIPT LOADING STALE NO_MULTI ALLOW_BUSY))
-        .props(props!(AUDITED))
+        .props(props!(AUDITED ON_WITNESS PINS))
         .summary("Stops the node after handing over its leadership.")
         .arguments(&[
             one_of("nosave_save", &[token("nosave", "NOSAVE"), token("save", "SAVE")]).optional(),
@@ -110,7 +111,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Exchanges two databases.")
         .arguments(&[arg("index1", "integer"), arg("index2", "integer")]),
     connection(SERVER, "time", 1, flags!(LOADING STALE FAST), connection::time)
-        .props(props!(OWN_KEYS_ONLY))
+        .props(props!(OWN_KEYS_ONLY ON_WITNESS NO_DATA))
         .since("2.6.0")
         .summary("Tells the server's time.")
         .tips(&["nondeterministic_output"])
@@ -130,6 +131,7 @@ static COMMAND_SUBCOMMANDS: &[Command] = &[
         .tips(&["nondeterministic_output_order"])
         .arguments(&[arg("command-name", "string").optional().multiple()]),
     connection(COMMAND, "command|getkeys", -3, flags!(LOADING STALE), introspect::command_getkeys)
+        .nested(Nested::Inspected(2))
         .since("2.8.13")
         .complexity("O(N) in the number of arguments")
         .summary("Names the keys of a command line."),
@@ -140,6 +142,7 @@ static COMMAND_SUBCOMMANDS: &[Command] = &[
         flags!(LOADING STALE),
         introspect::command_getkeysandflags,
     )
+    .nested(Nested::Inspected(2))
     .since("7.0.0")
     .complexity("O(N) in the number of arguments")
     .summary("Names the keys of a command line and what becomes of them."),
@@ -171,6 +174,7 @@ static COMMAND_SUBCOMMANDS: &[Command] = &[
 
 static CONFIG_SUBCOMMANDS: &[Command] = &[
     session(SERVER, "config|get", -3, flags!(ADMIN NOSCRIPT LOADING STALE))
+        .props(props!(ON_WITNESS))
         .since("2.0.0")
         .complexity("O(N) in the number of parameters named")
         .summary("Returns parameters.")
@@ -210,6 +214,7 @@ static CONFIG_SUBCOMMANDS: &[Command] = &[
 static QUORATE_SUBCOMMANDS: &[Command] = &[
     session(QUORATE, "quorate|backup", -3, flags!(ADMIN NOSCRIPT))
         .level(6)
+        .props(props!(PINS))
         .since("7.2.0")
         .summary("Hands a snapshot, or the log, out for a backup.")
         .arguments(&[arg("argument", "string").multiple()]),
@@ -236,13 +241,15 @@ static QUORATE_SUBCOMMANDS: &[Command] = &[
         .summary("Lists the slots that are used most, at all nodes together.")
         .arguments(&[arg("count", "integer").optional()]),
     session(QUORATE, "quorate|node", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
-        .props(props!(AUDITED))
+        .props(props!(AUDITED REPORTS_WHILE_LOADING))
+        .only_reports(|args| has_verb(args, &["list"]))
         .since("7.2.0")
         .summary("Lists, promotes, drains and removes nodes.")
         .arguments(&[arg("argument", "string").optional().multiple()]),
     session(QUORATE, "quorate|rebalance", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
         .level(6)
         .props(props!(AUDITED))
+        .only_reports(|args| has_verb(args, &["status"]))
         .since("7.2.0")
         .summary("Gives all shards equal shares; plans that, tells how far it is, or cancels it.")
         .arguments(&[arg("argument", "string").optional().multiple()]),
@@ -253,7 +260,7 @@ static QUORATE_SUBCOMMANDS: &[Command] = &[
         .arguments(&[arg("restore-id", "string"), arg("number", "integer"), arg("chunk", "string")]),
     session(QUORATE, "quorate|recover", -2, flags!(ADMIN NOSCRIPT LOADING STALE))
         .level(7)
-        .props(props!(AUDITED))
+        .props(props!(AUDITED WHILE_LOADING))
         .since("7.2.0")
         .summary(
             "Lists the logs that have lost their majority; ACCEPT-LOSS continues them without the lost \
@@ -270,6 +277,7 @@ static QUORATE_SUBCOMMANDS: &[Command] = &[
         .arguments(&[arg("local-or-remote", "string")]),
     session(QUORATE, "quorate|link", -3, BEFORE_AUTH.union(Flags::SKIP_SLOWLOG))
         .level(7)
+        .props(props!(UNTIMED PINS))
         .since("7.2.0")
         .summary(
             "Carries the requests of another active-active region, which must prove region-secret first.",
@@ -282,6 +290,7 @@ static QUORATE_SUBCOMMANDS: &[Command] = &[
         .arguments(&[arg("position", "string").optional()]),
     session(QUORATE, "quorate|snapshot", -2, flags!(NOSCRIPT))
         .level(7)
+        .props(props!(PINS))
         .since("7.2.0")
         .summary("Makes this connection read the whole database as it is now or was at a time, until END.")
         .arguments(&[one_of(
@@ -291,6 +300,7 @@ static QUORATE_SUBCOMMANDS: &[Command] = &[
         .optional()]),
     session(QUORATE, "quorate|at", -4, flags!(NOSCRIPT))
         .level(7)
+        .nested(Nested::PastRead)
         .since("7.2.0")
         .summary("Executes a read-only command on the database as it was at a time.")
         .arguments(&[
@@ -301,6 +311,7 @@ static QUORATE_SUBCOMMANDS: &[Command] = &[
     session(QUORATE, "quorate|history", -3, flags!(ADMIN NOSCRIPT))
         .level(7)
         .keys(&[range(2, 0, 1, key_flags!(RO ACCESS))])
+        .props(props!(IN_SNAPSHOT))
         .since("7.2.0")
         .summary("Lists the recent changes of a key: when, by which user and by which command.")
         .arguments(&[
@@ -309,7 +320,8 @@ static QUORATE_SUBCOMMANDS: &[Command] = &[
         ]),
     session(QUORATE, "quorate|region", -2, flags!(NOSCRIPT LOADING STALE))
         .level(7)
-        .props(props!(AUDITED))
+        .props(props!(AUDITED WHILE_LOADING UNTIMED))
+        .only_reports(reports_on_regions)
         .since("7.2.0")
         .summary(
             "Lists the regions, their lag and their conflicts; changes the regions or their writers; or \
@@ -350,6 +362,7 @@ static QUORATE_SUBCOMMANDS: &[Command] = &[
         .optional()]),
     session(QUORATE, "quorate|redirect", 3, flags!(NOSCRIPT LOADING STALE))
         .level(6)
+        .props(props!(NAMES_NODES))
         .since("7.2.0")
         .summary("Has this connection sent to the leaders of its keys by MOVED, or not.")
         .arguments(&[arg("on-or-off", "string")]),
@@ -365,6 +378,7 @@ static QUORATE_SUBCOMMANDS: &[Command] = &[
         .summary("Lists which shard has which slots and ranges of keys, or moves some.")
         .arguments(&[arg("argument", "string").optional().multiple()]),
     session(QUORATE, "quorate|status", -2, flags!(LOADING STALE NOSCRIPT))
+        .props(props!(WHILE_LOADING))
         .since("7.2.0")
         .summary("Tells the state of the shard's replicas.")
         .arguments(&[arg("argument", "string").optional().multiple()]),
@@ -375,3 +389,11 @@ static QUORATE_SUBCOMMANDS: &[Command] = &[
         .summary("Tells the level in force and which comes next; NOW brings it into force.")
         .arguments(&[token("now", "NOW").optional()]),
 ];
+
+fn has_verb(args: &[&[u8]], verbs: &[&str]) -> bool {
+    args.get(2).is_some_and(|word| verbs.iter().any(|verb| word.eq_ignore_ascii_case(verb.as_bytes())))
+}
+
+fn reports_on_regions(args: &[&[u8]]) -> bool {
+    args.len() < 4 && !has_verb(args, &["leave"]) || has_verb(args, &["wait", "conflicts"])
+}

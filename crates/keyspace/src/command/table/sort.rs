@@ -35,7 +35,7 @@ pub(super) static COMMANDS: &[Command] = &[
                 ..found(|_| None, key_flags!(OW UPDATE))
             },
         ])
-        .props(props!(STORES_MUCH NEEDS_USER READS_DATA))
+        .props(props!(STORES_MUCH NEEDS_USER READS_DATA LARGE_REPLY))
         .complexity("O(N*log(N)) for N elements, O(N) if they stay in their order")
         .summary("Returns or stores the elements of a list, a set or a sorted set in another order.")
         .arguments(&[

@@ -84,7 +84,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     write(STREAM, "xautoclaim", -6, flags!(WRITE FAST), claim::xautoclaim)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
-        .props(props!(NEEDS_HOME))
+        .props(props!(NEEDS_HOME LARGE_REPLY))
         .since("6.2.0")
         .complexity("O(1) for a small count")
         .summary("Gives a consumer entries that others have left unacknowledged for long.")
@@ -123,7 +123,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ),
     write(STREAM, "xclaim", -6, flags!(WRITE FAST), claim::xclaim)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
-        .props(props!(NEEDS_HOME))
+        .props(props!(NEEDS_HOME LARGE_REPLY))
         .since("5.0.0")
         .complexity("O(log(N)) in the number of entries not acknowledged, for each id")
         .summary("Gives a consumer entries that were delivered to another.")
@@ -231,6 +231,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .or_block(blocking::streams::xread)
         .blocks(blocking::streams::has_block_option)
         .keys(&[read_keys(1)])
+        .props(props!(KEEPS_DATA))
         .since("5.0.0")
         .complexity("O(N) in the number of entries returned")
         .summary("Returns the entries behind an id of each stream, and can wait for some.")

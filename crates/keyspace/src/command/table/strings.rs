@@ -70,6 +70,7 @@ pub(super) static COMMANDS: &[Command] = &[
     read(STRING, "digest", 2, flags!(READONLY FAST), strings::digest)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .props(props!(NOT_QUICK))
         .since("8.4.0")
         .complexity("O(N) in the length of the string")
         .summary("Returns the XXH3 hash of the string a key holds, for conditions on it.")
@@ -77,6 +78,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .note("From Redis 8.4."),
     read(STRING, "get", 2, flags!(READONLY FAST), strings::get)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .props(props!(READS_THROUGH))
         .summary("Returns the string a key holds.")
         .arguments(&[key("key", 0)]),
     write(STRING, "getdel", 2, flags!(WRITE FAST), strings::getdel)
@@ -87,7 +89,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0)]),
     write(STRING, "getex", -2, flags!(WRITE FAST), strings::getex)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
-        .props(props!(READS_DATA))
+        .props(props!(READS_DATA LARGE_REPLY))
         .since("6.2.0")
         .summary("Returns the string a key holds and changes its expiry.")
         .arguments(&[
@@ -189,6 +191,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     read(STRING, "mget", -2, flags!(READONLY FAST), strings::mget)
         .keys(&[range(1, -1, 1, key_flags!(RO ACCESS))])
+        .props(props!(READS_THROUGH))
         .complexity("O(N) in the number of keys")
         .summary("Returns the strings that several keys hold.")
         .tips(&["request_policy:multi_shard"])

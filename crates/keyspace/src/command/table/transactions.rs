@@ -9,7 +9,8 @@ pub(super) static COMMANDS: &[Command] = &[
     write(TRANSACTIONS, "once", -1, flags!(WRITE NOSCRIPT BLOCKING MOVABLEKEYS), idempotent_retries::once)
         .level(6)
         .blocks(idempotent_retries::inner_may_block)
-        .props(props!(NEEDS_OWNER))
+        .props(props!(NEEDS_OWNER LARGE_REPLY))
+        .nested(Nested::Once)
         .since("9.0.0")
         .complexity("That of the command")
         .summary("Carries a command out once, however often it is sent; alone it begins a session.")
@@ -38,10 +39,14 @@ pub(super) static COMMANDS: &[Command] = &[
         ])
         .note("Quorate extension: see [lost writes](../operations/lost-writes.md)."),
     session(TRANSACTIONS, "discard", 1, flags!(NOSCRIPT LOADING STALE FAST ALLOW_BUSY))
+        .props(props!(NOT_QUEUED))
+        .control(Control::Discard)
         .since("2.0.0")
         .complexity("O(N) in the number of commands queued")
         .summary("Drops the transaction."),
     session(TRANSACTIONS, "exec", 1, flags!(NOSCRIPT LOADING STALE SKIP_SLOWLOG))
+        .props(props!(NOT_QUEUED LARGE_REPLY))
+        .control(Control::Exec)
         .since("1.2.0")
         .complexity("That of the commands queued")
         .summary("Carries out the transaction.")
@@ -49,13 +54,18 @@ pub(super) static COMMANDS: &[Command] = &[
             "The transaction takes effect atomically. An UNKNOWN error means that its outcome is not known.",
         ),
     session(TRANSACTIONS, "multi", 1, flags!(NOSCRIPT LOADING STALE FAST ALLOW_BUSY))
+        .props(props!(NOT_QUEUED))
+        .control(Control::Multi)
         .since("1.2.0")
         .summary("Begins a transaction."),
     session(TRANSACTIONS, "unwatch", 1, flags!(NOSCRIPT LOADING STALE FAST ALLOW_BUSY))
+        .control(Control::Unwatch)
         .since("2.2.0")
         .summary("Forgets the watched keys."),
     session(TRANSACTIONS, "watch", -2, flags!(NOSCRIPT LOADING STALE FAST ALLOW_BUSY))
         .keys(&[range(1, -1, 1, key_flags!(RO))])
+        .props(props!(NOT_QUEUED NOT_IN_SNAPSHOT))
+        .control(Control::Watch)
         .since("2.2.0")
         .complexity("O(1) for each key")
         .summary("Makes the next transaction depend on keys staying as they are.")

@@ -12,7 +12,7 @@ use crate::command::admission::Refusal;
 use crate::command::meter::{CallContext, Meter};
 use crate::command::participant::put_step;
 use crate::command::reply::Reply;
-use crate::command::routing::{is_script, resolve_any, unwrap_once};
+use crate::command::routing::{resolve_any, unwrap_once};
 use crate::entry::lock_conflict::Disposition;
 use crate::state::access_set::WRITES_TOO_LARGE;
 use crate::state::keyspace::Keyspace;
@@ -41,7 +41,7 @@ impl Call<'_> {
     }
 
     fn runs_script(&self) -> bool {
-        resolve_any(unwrap_once(self.args)).is_some_and(is_script)
+        resolve_any(unwrap_once(self.args)).is_some_and(|command| command.is_script())
     }
 }
 

@@ -3,6 +3,7 @@
 //!
 //! This is not replicated state: a job that is dropped here is due again a second later.
 
+use crate::command::is_once;
 use crate::state::keyspace::Keyspace;
 
 /// A database and a command line that executes a job as a cross-shard transaction.
@@ -17,7 +18,7 @@ impl Keyspace {
         // A transaction loads the ONCE sessions that its command line names.
         let job = self.queue(db, &key).and_then(|queue| queue.job(number));
         let words = job.map(|job| self.job_args(&job.task.text)).unwrap_or_default();
-        if words.first().is_some_and(|name| name.eq_ignore_ascii_case(b"ONCE")) {
+        if words.first().is_some_and(|name| is_once(name)) {
             line.extend(words);
         }
         Some((db, line))

@@ -7,7 +7,6 @@ use smallvec::SmallVec;
 
 use super::RUN_MAX;
 use crate::command;
-use crate::command::routing::is_script;
 use crate::command::speculation::uses_only_its_keys;
 use crate::entry::batch::{BatchReader, Element, Step};
 use crate::state::keyspace::Keyspace;
@@ -50,7 +49,7 @@ impl Keyspace {
         let mut add = |db: usize, args: &[&'a [u8]]| {
             let command = command::resolve_logged(args, self.level()).ok()?;
             let positions = command.key_positions(args).ok()?;
-            let is_eligible = (is_script(command) || uses_only_its_keys(command, args))
+            let is_eligible = (command.is_script() || uses_only_its_keys(command, args))
                 && db < self.databases()
                 && keys.len() + positions.len() <= KEYS_MAX
                 && positions.iter().all(|at| self.owns(args[*at]));

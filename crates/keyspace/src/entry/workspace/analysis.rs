@@ -6,7 +6,7 @@ use quorate_data::level::{NEWEST, behaviour};
 
 use crate::command::idempotent_retries::RequestId;
 use crate::command::view_keys::has_undeclared_keys;
-use crate::command::{self, Categories};
+use crate::command::{self, Categories, Nested, is_once};
 use crate::entry::batch::{BatchBuilder, Element, Step};
 use crate::state::slot_map::SlotMap;
 
@@ -58,7 +58,7 @@ impl Needs {
             args = job;
         }
         match args {
-            [name, session, n, line @ ..] if name.eq_ignore_ascii_case(b"ONCE") => {
+            [name, session, n, line @ ..] if is_once(name) => {
                 let first = self.keys.len();
                 if !line.is_empty() {
                     self.add_command(line);
@@ -78,7 +78,8 @@ impl Needs {
             return;
         };
         let positions = command.key_positions(args);
-        self.has_scripts |= command.categories.contains(Categories::SCRIPTING) || command.name == "\0call";
+        self.has_scripts |=
+            command.categories.contains(Categories::SCRIPTING) || command.nested == Nested::DueJob;
         self.has_undeclared_keys |= positions.is_err() || has_undeclared_keys(command);
         self.keys.extend(positions.unwrap_or_default().iter().map(|at| Box::from(args[*at])));
     }

@@ -29,7 +29,7 @@ impl QueuedSubscriptions {
 
     /// Wraps the step of a command that subscribes or unsubscribes.
     pub(crate) fn wrap(&mut self, command: &Command, mut step: LocalStep) -> LocalStep {
-        if !classify(command.name).1 {
+        if !classify(command.control).1 {
             return step;
         }
         let expected = self.expected.get_or_insert_default().clone();
@@ -41,7 +41,7 @@ impl QueuedSubscriptions {
 
     /// Records how a command that subscribes or unsubscribes changes the number of receivers.
     pub(crate) fn count(&mut self, connection: &Connection, command: &Command, names: &[&[u8]]) {
-        let (kind, subscribes) = classify(command.name);
+        let (kind, subscribes) = classify(command.control);
         if !subscribes {
             self.counted.retain(|(of, name)| *of != kind || !names.is_empty() && !names.contains(&&name[..]));
             return;
