@@ -285,10 +285,10 @@ impl Keyspace {
         let mut executed = Executed::default();
         match command.handler {
             Handler::Write(handler) | Handler::SessionOrWrite(handler) => {
-                executed = self.call_write(handler, db, args, seed, may_block, reply);
+                executed = self.call_write((command, handler), db, args, seed, may_block, reply);
             }
             Handler::ReadOrBlock { wait, .. } if command.may_block(args) => {
-                executed = self.call_write(wait, db, args, seed, may_block, reply);
+                executed = self.call_write((command, wait), db, args, seed, may_block, reply);
             }
             Handler::Read(handler)
             | Handler::Connection(handler)
@@ -344,7 +344,7 @@ impl Keyspace {
 
     fn call_write(
         &mut self,
-        handler: command::WriteFn,
+        (command, handler): (&'static Command, command::WriteFn),
         db: usize,
         args: &[&[u8]],
         seed: u64,
@@ -357,7 +357,7 @@ impl Keyspace {
             self.begin_command();
             let mut ctx = WriteCtx::new(self, db, args, seed);
             ctx.allow_blocking(may_block);
-            let result = ctx.call(handler, reply);
+            let result = ctx.call(command, handler, reply);
             panic_if_injected(ctx.arg(1));
             let executed = Executed { sleep_ms: ctx.sleep_ms(), wait: ctx.take_wait() };
             let lookups = std::mem::take(&mut ctx.lookups);

@@ -11,7 +11,7 @@ use super::cache_leases::is_lease_command;
 use super::routing::{resolve_any, unwrap_once};
 use crate::command::connection::parse_db;
 use crate::command::context::WriteCtx;
-use crate::command::{Command, Flags, Nested};
+use crate::command::{Change, Command, Flags, Nested};
 use crate::state::change_capture::{Capture, CaptureTarget, ORIGIN_BACKLOG_FULL};
 use crate::state::keyspace::Keyspace;
 use crate::state::users::{Access, KeyPattern, NODE_USER, Selector};
@@ -82,7 +82,7 @@ impl Keyspace {
     }
 
     fn check_origin_queues(&self, user: u64, command: &Command, args: &[&[u8]]) -> Outcome {
-        if let ("swapdb", [_, a, b]) = (command.name, args)
+        if let (Change::SwapDb, [_, a, b]) = (command.effects.change, args)
             && let (Ok(a), Ok(b)) = (parse_db(a, self.databases()), parse_db(b, self.databases()))
             && (a == ORIGIN_DB) != (b == ORIGIN_DB)
             && self.origin_captures().next().is_some()

@@ -416,7 +416,7 @@ impl<'a> ScriptCalls<'a> {
             Handler::Write(handler) | Handler::SessionOrWrite(handler) => {
                 self.kind = ReplyKind::Write;
                 let mut ctx = WriteCtx::new(self.keyspace, self.db, args, seed);
-                let result = ctx.call(handler, reply);
+                let result = ctx.call(command, handler, reply);
                 panic_if_injected(ctx.arg(1));
                 self.sleep_ms += ctx.sleep_ms();
                 result

@@ -31,6 +31,9 @@ mod transactions;
 
 use super::spec::family::*;
 use super::spec::*;
+use crate::command::FindKeys;
+use crate::state::events::NotifyFlags;
+use crate::state::regions::effect::Op;
 
 /// All commands that clients may call, by group.
 pub fn all() -> impl Iterator<Item = &'static Command> {

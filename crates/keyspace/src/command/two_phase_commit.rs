@@ -203,7 +203,7 @@ impl Keyspace {
             // Errors are ignored: a failed command changes nothing, here as in the workspace.
             let run = || match command.handler {
                 Handler::Write(handler) | Handler::SessionOrWrite(handler) => {
-                    WriteCtx::new(self, step.db, &step.args, step.seed).call(handler, reply)
+                    WriteCtx::new(self, step.db, &step.args, step.seed).call(command, handler, reply)
                 }
                 Handler::Read(handler) | Handler::ReadOrBlock { read: handler, .. } => {
                     handler(&ReadCtx::new(self, step.db, &step.args, time_ms, step.seed), reply)

@@ -17,7 +17,7 @@ use crate::command::idempotent_retries::{RequestId, request_hash};
 use crate::command::meter::CallContext;
 use crate::command::recorded_reply::ReplyFormat;
 use crate::command::reply::{CommandStart, Reply};
-use crate::command::{Props, has_props};
+use crate::command::{Change, Props};
 use crate::entry::batch::{Args, BatchError, BatchReader, Element, Header, SHARDED_EPOCH, Step, Watch};
 use crate::state::blocked_clients::BlockedId;
 use crate::state::change_capture::ORIGIN_BACKLOG_FULL;
@@ -676,11 +676,11 @@ impl Keyspace {
 
     /// Whether a command names an invalid fencing token.
     fn lacks_claim_for(&self, db: usize, args: &[&[u8]]) -> bool {
-        let [name, key, token, ..] = args else { return false };
-        if name.eq_ignore_ascii_case(b"XGROUP") && key.eq_ignore_ascii_case(b"ACK") {
+        let ([_, key, token, ..], Some(command)) = (args, command::named(args)) else { return false };
+        if command.effects.change == Change::AdvanceGroup {
             return self.level().supports_once && !self.is_subscriber_position(db, args);
         }
-        has_props(name, Props::CHECKS_TOKEN)
+        command.has(Props::CHECKS_TOKEN)
             && command::resolve_logged(args, self.level()).is_ok()
             && !self.is_token_valid(db, key, token)
     }

@@ -8,7 +8,9 @@ use crate::command::admission::{is_audited, redacted_args};
 use crate::command::routing::{script_of, uses_undeclared_keys};
 use crate::command::speculation::uses_only_its_keys;
 use crate::command::view_keys::has_undeclared_keys;
-use crate::command::{Command, Flags, Props, flags_by_arguments, introspect, is_lease_command, table};
+use crate::command::{
+    Command, Effects, Flags, Props, Region, flags_by_arguments, introspect, is_lease_command, table,
+};
 use crate::entry::growth::may_store_much;
 use crate::{Reply, SlotMap, may_share_locks};
 
@@ -61,9 +63,8 @@ fn describe(command: &'static Command, args: &[&[u8]]) -> String {
         }),
     );
     if command.flags.intersects(Flags::WRITE | Flags::BLOCKING) && !command.flags.contains(Flags::INTERNAL) {
-        let psync = crate::psync::translate::Translation::of(command.name);
-        let region = crate::regions::translate::Translation::of(command.name, args);
-        let lost = crate::lost_writes::commands::Repeat::of(command.name);
+        let Effects { psync, lost, .. } = command.effects;
+        let region = Region::for_arguments(&command.effects, args);
         words.push(format!("psync={psync:?} region={region:?} lost={lost:?}"));
     }
     words.join(" ")

@@ -1,76 +1,26 @@
-//! Decides how the effect of each command is repeated.
+//! Records the effect of each lost command.
 
 use quorate_data::error::CommandError;
 use quorate_data::random::Random;
 use quorate_inject::{Bug, is_injected};
 use quorate_resp::encode_command;
 
-use super::Effects;
+use super::Commands;
 use super::guard::Guard;
 use crate::command::context::WriteCtx;
 use crate::command::reply::Reply;
 use crate::command::routing::unwrap_once;
-use crate::command::{Nested, Props, WriteFn, named};
+use crate::command::{Change, Command, Effects, Nested, Props, Repeat, WriteFn, named};
 use crate::entry::batch::{Element, Step};
-use crate::psync::translate::Translation;
 use crate::state::deferred_effects::{DbKey, Mark};
 use crate::state::keyspace::{DATABASES_SETTING, Keyspace};
 use crate::state::renames::RENAMES_PREFIX;
 use crate::state::users::PASSWORD_SETTING;
 
-/// How the changes of keys are repeated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Repeat {
-    /// Not at all: no command has made them, and the target makes them itself.
-    Implicit,
-    /// By the same command.
-    Verbatim,
-    /// By the same command, which gives a key another name or database.
-    Rename,
-    /// By naming the elements that it has removed or moved, because the target may have others in their place.
-    Elements,
-    /// By the new values of the members that it names.
-    Members,
-    /// By deleting the key if it has not changed. Later writes have found it missing.
-    Eviction,
-    /// By the new TTL.
-    Expiry,
-    /// By the change of a stream.
-    Stream,
-    /// By the new value.
-    Value,
-}
-
-impl Repeat {
-    pub(crate) fn of(name: &str) -> Self {
-        match name {
-            "once" => Self::Implicit,
-            "rename" | "renamenx" | "move" => Self::Rename,
-            "lpop" | "rpop" | "lmove" | "rpoplpush" | "zpopmin" | "zpopmax" | "zremrangebyrank" => {
-                Self::Elements
-            }
-            "zadd" | "zincrby" | "geoadd" | "incrbyfloat" | "hincrbyfloat" | "xcfgset" => Self::Verbatim,
-            "smove" => Self::Members,
-            _ if name.starts_with('x') => Self::Stream,
-            _ => match Translation::of(name) {
-                Translation::Verbatim => Self::Verbatim,
-                Translation::NonBlocking(_)
-                | Translation::Pop
-                | Translation::Ranks
-                | Translation::Pick
-                | Translation::MoveRange => Self::Elements,
-                Translation::Members => Self::Members,
-                Translation::Expiry => Self::Expiry,
-                Translation::Silent => Self::Implicit,
-                Translation::Derived | Translation::Store | Translation::WholeValue => Self::Value,
-            },
-        }
-    }
-}
-
 /// The command that has changed keys.
 pub(super) struct Cause<'a> {
     pub(super) name: &'static str,
+    pub(super) effects: &'static Effects,
     pub(super) repeat: Repeat,
     pub(super) db: usize,
     pub(super) args: &'a [&'a [u8]],
@@ -79,28 +29,25 @@ pub(super) struct Cause<'a> {
 
 impl WriteCtx<'_> {
     /// Calls the handler of a lost write, and records its effect.
-    pub(crate) fn call_lost(&mut self, handler: WriteFn, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-        let (command, db, args) = (named(self.args), self.db(), self.args);
-        let name = command.map_or("", |command| command.name);
-        // The commands that a script calls are recorded one by one.
-        let runs_script = command.is_some_and(|command| command.is_script());
-        let repeat = match args[0] {
-            b"\0evict" => Repeat::Eviction,
-            b"\0reclaim" | b"\0leave" | b"\0arrive" => Repeat::Implicit,
-            _ if runs_script => Repeat::Implicit,
-            _ => Repeat::of(name),
-        };
+    pub(crate) fn call_lost(
+        &mut self,
+        command: &'static Command,
+        handler: WriteFn,
+        reply: &mut Reply<'_>,
+    ) -> Result<(), CommandError> {
+        let (name, effects, db, args) = (command.name, &command.effects, self.db(), self.args);
+        let (repeat, change) = (effects.lost, effects.change);
         if let Some(journal) = self.keyspace.journal() {
             // A string that is shared is copied whole for each change.
-            journal.keeps_values = !matches!(name, "append" | "setrange" | "setbit" | "bitfield");
+            journal.keeps_values = !matches!(change, Change::Append | Change::Patch | Change::SetBit);
         }
-        if name == "swapdb" || name.starts_with("flush") {
-            self.keyspace.put_deferred_if(|at| name != "flushdb" || at.0 == db);
+        if change == Change::SwapDb || command.is_flush() {
+            self.keyspace.put_deferred_if(|at| change != Change::FlushDb || at.0 == db);
         } else if repeat == Repeat::Eviction {
             self.keyspace.with_journal(|keyspace, journal| {
                 args[1..].iter().for_each(|key| keyspace.put_deferred(journal, &(db, (*key).into())));
             });
-        } else if matches!(repeat, Repeat::Rename | Repeat::Expiry) || name == "xcfgset" {
+        } else if matches!(repeat, Repeat::Rename | Repeat::Expiry) || change == Change::ConfigureStream {
             let at: DbKey = (db, args[1].into());
             self.keyspace.with_journal(|keyspace, journal| {
                 let deferred = journal.deferred();
@@ -111,13 +58,14 @@ impl WriteCtx<'_> {
                     let lock = journal.deferred().locks.take(&at);
                     journal.unconditionally(|journal| keyspace.put_deferred(journal, &at));
                     journal.deferred().locks.extend(lock);
-                } else if name == "xcfgset" {
+                } else if change == Change::ConfigureStream {
                     journal.unconditionally(|journal| keyspace.put_deferred_stream(journal, &at));
                 }
             });
         }
-        let mut cause = Cause { name, repeat, db, args, random: self.random() };
-        let result = if runs_script { self.call_lost_script(handler, reply) } else { handler(self, reply) };
+        let mut cause = Cause { name, effects, repeat, db, args, random: self.random() };
+        let result =
+            if command.is_script() { self.call_lost_script(handler, reply) } else { handler(self, reply) };
         self.keyspace.with_journal(|keyspace, journal| {
             if repeat == Repeat::Elements && is_injected(Bug::LostWritesOmitEffects) {
                 journal.touched.clear();
@@ -125,13 +73,13 @@ impl WriteCtx<'_> {
             keyspace.put_changes(journal, &mut cause);
             if result.is_ok() && !journal.deferred().in_inherited_job {
                 journal.deferred().replaced_dbs.extend((0..keyspace.databases()).filter(
-                    |other| match name {
-                        "flushdb" => *other == db,
-                        "swapdb" => args.contains(&other.to_string().as_bytes()),
-                        _ => name == "flushall",
+                    |other| match change {
+                        Change::FlushDb => *other == db,
+                        Change::SwapDb => args.contains(&other.to_string().as_bytes()),
+                        _ => change == Change::FlushAll,
                     },
                 ));
-                if matches!(name, "acl|setuser" | "acl|deluser" | "script|load" | "script|flush") {
+                if change == Change::ServerState {
                     journal.line(db, args);
                 }
                 settings_of(args).for_each(|line| journal.line(db, &line));
@@ -171,8 +119,14 @@ impl WriteCtx<'_> {
 impl Keyspace {
     /// Records the changes that were made outside of commands.
     pub(crate) fn put_implicit_changes(&mut self) {
-        let mut cause =
-            Cause { name: "", repeat: Repeat::Implicit, db: 0, args: &[], random: Random::new(0) };
+        let mut cause = Cause {
+            name: "",
+            effects: &Effects::IMPLICIT,
+            repeat: Repeat::Implicit,
+            db: 0,
+            args: &[],
+            random: Random::new(0),
+        };
         self.with_journal(|keyspace, journal| keyspace.put_changes(journal, &mut cause));
     }
 }
@@ -199,8 +153,8 @@ fn settings_of<'a>(args: &[&'a [u8]]) -> impl Iterator<Item = Vec<&'a [u8]>> {
 /// The commands of an element as the client has sent them, for when the state before it is unknown. Those that need a session or a
 /// token of the lost timeline are left out, because they would abort their transaction.
 #[must_use]
-pub fn untranslated(element: &Element<'_>) -> Effects {
-    let mut effects = Effects::new();
+pub fn untranslated(element: &Element<'_>) -> Commands {
+    let mut effects = Commands::new();
     let mut add = |db: usize, args: &[&[u8]]| {
         let args = unwrap_once(args);
         let needs_token = named(args).is_some_and(|command| {

@@ -6,10 +6,11 @@ use quorate_data::types::queue::State;
 use quorate_data::value::Value;
 use quorate_script::Sha;
 
-use super::commands::{Cause, Repeat};
-use super::keys::{Change, list_ends};
+use super::commands::Cause;
+use super::keys::KeyChange;
 use super::streams::PRELUDE;
 use super::strings::text_of;
+use crate::command::{Change, Options, Region, Repeat};
 use crate::state::deferred_effects::{Condition, DeferredEffects, Mark};
 
 /// The arguments are a command, without its key, that must return 0.
@@ -29,7 +30,7 @@ const IS_OPEN: &[u8] = b"local job = redis.pcall('QINFO', KEYS[1], 'ID', ARGV[1]
 /// The arguments are a consumer group, its position, and optionally an entry that must exist.
 const IS_AT: &[u8] = b"return position(ARGV[1]) == ARGV[2] and (not ARGV[3] or #redis.call('XRANGE', KEYS[1], ARGV[3], ARGV[3]) > 0)";
 
-impl Change<'_> {
+impl KeyChange<'_> {
     fn condition(&self, source: &[&[u8]], args: &[&[u8]]) -> Condition {
         Condition {
             at: Some(self.at.clone()),
@@ -61,12 +62,10 @@ impl Change<'_> {
 impl Cause<'_> {
     /// The position of an option. Keys and values are not searched.
     fn option_at(&self, name: &str) -> Option<usize> {
-        let mut at = match self.name {
-            "delex" | "hsetex" => 2,
-            "set" | "copy" | "expire" | "pexpire" | "expireat" | "pexpireat" => 3,
-            "restore" => 4,
-            "msetex" => 2 + 2 * parse_i64(self.args[1])? as usize,
-            _ => return None,
+        let mut at = match self.effects.options {
+            Options::From(at) => at,
+            Options::AfterPairs => 2 + 2 * parse_i64(self.args[1])? as usize,
+            Options::None | Options::Implied(_) => return None,
         };
         loop {
             at += match &self.args.get(at)?.to_ascii_uppercase()[..] {
@@ -86,49 +85,53 @@ impl Cause<'_> {
     }
 
     pub(super) fn has_option(&self, name: &str) -> bool {
-        self.option_at(name).is_some()
+        matches!(self.effects.options, Options::Implied(option) if option == name)
+            || self.option_at(name).is_some()
     }
 
     /// Whether the command creates a string only if the key is missing.
     pub(super) fn is_set_nx(&self) -> bool {
-        self.name == "setnx" || self.name == "set" && self.has_option("NX")
+        self.effects.change == Change::SetIfMissing
+            || self.effects.change == Change::Set && self.has_option("NX")
     }
 
     /// Whether the command depends on the value of a string.
     pub(super) fn compares(&self) -> bool {
-        self.name == "delifeq" || ["IFEQ", "IFNE", "IFDEQ", "IFDNE"].iter().any(|name| self.has_option(name))
+        ["IFEQ", "IFNE", "IFDEQ", "IFDNE"].iter().any(|name| self.has_option(name))
     }
 
     /// The conditions of the command on one of its keys, except those that its effects state themselves.
-    pub(super) fn conditions(&self, change: &Change<'_>, in_script: bool) -> Vec<Condition> {
+    pub(super) fn conditions(&self, change: &KeyChange<'_>, in_script: bool) -> Vec<Condition> {
         let (old, is_source) = (change.values().0, self.args.get(1) == Some(&&*change.at.1));
         let if_new = || (!change.old.existed).then(|| change.is_missing());
-        Vec::from_iter(match self.name {
-            "hsetex" if self.has_option("FNX") => {
+        Vec::from_iter(match self.effects.change {
+            _ if self.has_option("FNX") => {
                 return self.fields().map(|field| change.condition(&[LACKS], &[b"HEXISTS", field])).collect();
             }
-            "hsetex" if self.has_option("FXX") => {
+            _ if self.has_option("FXX") => {
                 return self.fields().map(|field| change.has("HEXISTS", Some(field))).collect();
             }
             // The file does not create these if they are overwritten.
-            "set" | "msetex"
+            Change::Set | Change::SetMany
                 if matches!(old, Some(Value::Stream(_) | Value::Queue(_) | Value::Lock(_)))
                     && self.has_option("XX") =>
             {
                 None
             }
-            "set" | "msetex" if self.has_option("XX") => Some(change.has("EXISTS", None)),
-            "set" if self.compares() || self.has_option("IFTOKEN") => change.has_old_string().or_else(if_new),
-            "msetex" if self.has_option("NX") => if_new(),
-            "msetnx" | "renamenx" | "move" | "copy" | "restore" if !self.has_option("REPLACE") => if_new(),
-            "smove" if is_source => Some(change.has("SISMEMBER", Some(self.args[3]))),
-            "lmove" | "blmove" | "rpoplpush" | "brpoplpush" if is_source => match old {
-                Some(Value::List(list)) => Some(change.has("LPOS", list.peek(list_ends(self).0))),
+            Change::Set | Change::SetMany if self.has_option("XX") => Some(change.has("EXISTS", None)),
+            Change::Set if self.compares() || self.has_option("IFTOKEN") => {
+                change.has_old_string().or_else(if_new)
+            }
+            Change::SetMany if self.has_option("NX") => if_new(),
+            Change::Create | Change::Restore if !self.has_option("REPLACE") => if_new(),
+            Change::MoveMember if is_source => Some(change.has("SISMEMBER", Some(self.args[3]))),
+            _ if is_source && let (from, Some(_)) = self.effects.ends.of(self.args) => match old {
+                Some(Value::List(list)) => Some(change.has("LPOS", list.peek(from))),
                 _ => None,
             },
             // A script that releases or extends a lock has compared its value.
-            name if in_script
-                && (matches!(name, "del" | "unlink") && self.args.len() == 2
+            _ if in_script
+                && (self.effects.region == Region::Delete && self.args.len() == 2
                     || self.repeat == Repeat::Expiry) =>
             {
                 change.has_old_string()
@@ -140,7 +143,7 @@ impl Cause<'_> {
 
 impl DeferredEffects {
     /// A script that sets a key with NX, and does not write it again, uses it as a request ID. The rest of the script depends on it.
-    pub(super) fn note_request_id(&mut self, cause: &Cause<'_>, changes: &[Change<'_>], start: Mark) {
+    pub(super) fn note_request_id(&mut self, cause: &Cause<'_>, changes: &[KeyChange<'_>], start: Mark) {
         if cause.repeat != Repeat::Expiry {
             self.request_id.take_if(|(_, id)| changes.iter().any(|change| Some(change.at) == id.at.as_ref()));
         }
@@ -154,7 +157,7 @@ impl DeferredEffects {
     pub(super) fn note_record_id(
         &mut self,
         cause: &Cause<'_>,
-        change: &Change<'_>,
+        change: &KeyChange<'_>,
         start: Mark,
         rules: &EncodingRules,
     ) {
@@ -165,20 +168,18 @@ impl DeferredEffects {
                 .any(|id| self.counters.contains(&id))
         };
         let (old, new) = change.values();
-        let condition = match (cause.name, new) {
+        let condition = match (cause.effects.change, new) {
             _ if !self.in_script || self.record_id.is_some() => None,
-            ("incr" | "incrby", _) => {
+            (Change::Increment, _) => {
                 return self.counters.extend(text_of(new).and_then(|text| number(&text)));
             }
-            ("hincrby", Some(Value::Hash(hash))) => {
+            (Change::IncrementField, Some(Value::Hash(hash))) => {
                 return self.counters.extend(hash.get(rules, cause.args[2]).and_then(number));
             }
-            ("set" | "setex" | "psetex" | "hset" | "hmset", _)
-                if !change.old.existed && is_id(&change.at.1) =>
-            {
+            (Change::Set | Change::SetFields, _) if !change.old.existed && is_id(&change.at.1) => {
                 Some(change.is_missing())
             }
-            ("hset" | "hmset", _) => {
+            (Change::SetFields, _) => {
                 let mut fields = cause.args[2..].iter().step_by(2);
                 let field =
                     fields.find(|name| is_id(name) && old.is_none_or(|old| !old.has_member(rules, name)));
@@ -192,17 +193,14 @@ impl DeferredEffects {
     }
 
     /// Notes the acknowledgement of a job or of entries that the target has too, and may have given to another consumer.
-    pub(super) fn note_acknowledgement(&mut self, cause: &Cause<'_>, change: &Change<'_>) {
+    pub(super) fn note_acknowledgement(&mut self, cause: &Cause<'_>, change: &KeyChange<'_>) {
         if let (old, Some(Value::Stream(_))) = change.values() {
             let last = old.and_then(|old| old.as_stream().ok()).map(|old| old.last_id());
             self.shared_ids.entry(change.at.clone()).or_insert(last.unwrap_or_default());
         }
-        let mut conditions = match (cause.name, change.values()) {
+        let mut conditions = match (cause.effects.change, change.values()) {
             _ if self.acknowledgements.is_none() => return,
-            (
-                "qack" | "qcomplete" | "qmack" | "qmcomplete",
-                (Some(Value::Queue(old)), Some(Value::Queue(new))),
-            ) => {
+            (Change::FinishJobs, (Some(Value::Queue(old)), Some(Value::Queue(new)))) => {
                 let was_claimed = |number: &u64| {
                     old.job(*number).is_some_and(|job| matches!(job.state, State::Claimed { .. }))
                 };
@@ -213,7 +211,7 @@ impl DeferredEffects {
                         .map(|number| self.open_job(change, number)),
                 )
             }
-            ("xgroup|ack", _) => vec![self.unmoved_group(change, cause.args[3])],
+            (Change::AdvanceGroup, _) => vec![self.unmoved_group(change, cause.args[3])],
             _ => return,
         };
         // A key with a TTL may be missing during the replay.
@@ -223,7 +221,7 @@ impl DeferredEffects {
         self.acknowledgements.get_or_insert_default().extend(conditions);
     }
 
-    pub(super) fn open_job(&self, change: &Change<'_>, number: u64) -> Option<Condition> {
+    pub(super) fn open_job(&self, change: &KeyChange<'_>, number: u64) -> Option<Condition> {
         let changed = self.queues.get(change.at).filter(|queue| queue.expiry_ms == 0)?;
         let Some((base, job)) = changed.base.as_ref().and_then(|base| Some((base, base.job(number)?))) else {
             return self.unless_skipped(changed.additions.get(&number));
@@ -234,7 +232,7 @@ impl DeferredEffects {
             .then(|| change.condition(&[PRELUDE, IS_OPEN], &[&job.id(), job.tries.to_string().as_bytes()]))
     }
 
-    fn unmoved_group(&self, change: &Change<'_>, group: &[u8]) -> Option<Condition> {
+    fn unmoved_group(&self, change: &KeyChange<'_>, group: &[u8]) -> Option<Condition> {
         let position_in = |stream: Option<&Value>| Some(stream?.as_stream().ok()?.group(group)?.last_id());
         let (from, to) = (position_in(change.values().0)?, position_in(change.values().1)?);
         let Some(base) = self.streams.get(change.at) else {

@@ -11,8 +11,9 @@ use quorate_data::value::Value;
 use super::SCRIPT_BYTES_MAX;
 use super::commands::Cause;
 use super::guard::RETRY_BYTES_MAX;
-use super::keys::Change;
+use super::keys::KeyChange;
 use super::queues::add;
+use crate::command::Change;
 use crate::state::deferred_effects::Condition;
 use crate::state::keyspace::Keyspace;
 use crate::state::psync_journal::Journal;
@@ -21,17 +22,11 @@ const HAS_ENTRY: &[u8] = b"return #redis.call('XRANGE', KEYS[1], ARGV[1], ARGV[1
 /// This many entries do not fit the script of a request, which then reports a conflict instead.
 const ENTRIES_MAX: usize = 40_000;
 
-fn parse_id(word: &[u8]) -> Option<StreamId> {
-    let text = str::from_utf8(word).ok()?;
-    let (ms, seq) = text.split_once('-').unwrap_or((text, "0"));
-    Some(StreamId { ms: ms.parse().ok()?, seq: seq.parse().ok()? })
-}
-
 impl Journal {
     pub(super) fn keep_consumed_entries(
         &mut self,
         cause: &Cause<'_>,
-        change: &Change<'_>,
+        change: &KeyChange<'_>,
         old: &Stream,
         new: &Stream,
     ) {
@@ -40,13 +35,13 @@ impl Journal {
             return;
         };
         let last_added = deferred.added_entries.get(change.at).and_then(|ids| ids.values().next_back());
-        let ranges = match cause.name {
+        let ranges = match cause.effects.change {
             // A producer trims entries without consuming them.
-            "xtrim" if last_added.is_none_or(|number| *number < request.first_addition) => {
+            Change::TrimEntries if last_added.is_none_or(|number| *number < request.first_addition) => {
                 BTreeSet::from([(StreamId::default(), StreamId::MAX)])
             }
-            "xdel" | "xdelex" | "xackdel" => {
-                cause.args[2..].iter().filter_map(|id| parse_id(id)).map(|id| (id, id)).collect()
+            Change::DeleteEntries | Change::DeletePending => {
+                cause.args[2..].iter().filter_map(|id| StreamId::parse(id, 0)).map(|id| (id, id)).collect()
             }
             _ => return,
         };
@@ -81,7 +76,7 @@ impl Journal {
         }
     }
 
-    pub(super) fn keep_consumed_jobs(&mut self, change: &Change<'_>, old: &Queue, new: &Queue) {
+    pub(super) fn keep_consumed_jobs(&mut self, change: &KeyChange<'_>, old: &Queue, new: &Queue) {
         if self.deferred().request.is_none() || !self.deferred().in_script {
             return;
         }
@@ -110,7 +105,7 @@ impl Journal {
 
 impl Keyspace {
     /// Drops the net change of a stream or a queue that a command has deleted or replaced. A skipped request that has read it still writes it.
-    pub(super) fn drop_net_change(&self, journal: &mut Journal, change: &Change<'_>) {
+    pub(super) fn drop_net_change(&self, journal: &mut Journal, change: &KeyChange<'_>) {
         let (at, deferred) = (journal.events.len(), journal.deferred());
         let (stream, queue) = (deferred.streams.remove(change.at), deferred.queues.remove(change.at));
         if deferred.request.is_some() && (deferred.in_script || deferred.has_reads) {

@@ -137,7 +137,7 @@ impl Journal {
         }
     }
 
-    /// Replaces the events from `start` on by a script that first checks the conditions. Effects that fit no script stay unconditional.
+    /// Replaces the events from `start` on by a script that first checks the conditions. Commands that fit no script stay unconditional.
     pub(super) fn guard(
         &mut self,
         Mark { events: start, additions }: Mark,

@@ -10,11 +10,12 @@ use quorate_data::types::sample::sample;
 use quorate_data::value::Value;
 use quorate_script::Sha;
 
-use super::commands::{Cause, Repeat};
+use super::commands::Cause;
 use super::expiry::{SUSPENDED_MS, field_may_expire, may_expire, queue_may_expire};
 use super::strings::put_string;
 use super::{SCRIPT_ARGS_MAX, fits_script};
-use crate::psync::translate::{KeyWriter, removed_range, takes_first};
+use crate::command::{Change, Repeat};
+use crate::psync::translate::{KeyWriter, removed_range};
 use crate::state::deferred_effects::{Condition, DbKey};
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::psync_journal::{Journal, OldKey};
@@ -84,13 +85,13 @@ impl KeyWriter<'_> {
 }
 
 /// One key before and after a command.
-pub(super) struct Change<'a> {
+pub(super) struct KeyChange<'a> {
     pub(super) at: &'a DbKey,
     pub(super) old: &'a OldKey,
     pub(super) new: Option<&'a Record>,
 }
 
-impl Change<'_> {
+impl KeyChange<'_> {
     pub(super) fn writer<'a>(&'a self, journal: &'a mut Journal) -> KeyWriter<'a> {
         KeyWriter { journal, db: self.at.0, key: &self.at.1 }
     }
@@ -150,7 +151,7 @@ impl Keyspace {
             *old = OldKey::default();
         }
         let mut changes =
-            Vec::from_iter(touched.iter().map(|(at, old)| Change { at, old, new: self.record_at(at) }));
+            Vec::from_iter(touched.iter().map(|(at, old)| KeyChange { at, old, new: self.record_at(at) }));
         changes.retain(|change| {
             let is_due = (change.old.existed || change.new.is_some()) && !self.defer(journal, cause, change);
             journal.deferred().note_acknowledgement(cause, change);
@@ -212,8 +213,8 @@ impl Keyspace {
     }
 
     /// Handles the change of a lock or within a queue or a stream. Returns false for any other change.
-    fn defer(&self, journal: &mut Journal, cause: &Cause<'_>, change: &Change<'_>) -> bool {
-        let is_moved = cause.repeat == Repeat::Rename || cause.name == "restore";
+    fn defer(&self, journal: &mut Journal, cause: &Cause<'_>, change: &KeyChange<'_>) -> bool {
+        let is_moved = cause.repeat == Repeat::Rename || cause.effects.change == Change::Restore;
         match change.values() {
             (_, Some(Value::Lock(_))) => _ = journal.deferred().locks.insert(change.at.clone()),
             (Some(Value::Lock(lock)), None) => {
@@ -237,9 +238,9 @@ impl Keyspace {
                         journal.keep_consumed_entries(cause, change, old, new);
                     }
                     let last_id = |value: &Value| value.as_stream().ok().map(|stream| stream.last_id());
-                    if let Some(id) =
-                        last_id(new).filter(|id| cause.name == "xadd" && Some(*id) != old.and_then(last_id))
-                    {
+                    if let Some(id) = last_id(new).filter(|id| {
+                        cause.effects.change == Change::AddEntry && Some(*id) != old.and_then(last_id)
+                    }) {
                         journal.deferred().add_entry(change.at, id);
                     }
                 }
@@ -248,7 +249,7 @@ impl Keyspace {
                 if self.capture_at(change.at.0, &change.at.1).is_some() {
                     return cause.repeat != Repeat::Expiry;
                 }
-                journal.deferred().queue_changed(change, cause.name, new);
+                journal.deferred().queue_changed(change, cause.effects.change, new);
                 if let Some(Value::Queue(old)) = &change.old.value {
                     journal.keep_consumed_jobs(change, old, new);
                 }
@@ -263,7 +264,7 @@ impl Keyspace {
 
     pub(super) fn put_deferred_stream(&self, journal: &mut Journal, at: &DbKey) {
         if let Some((base, record)) = journal.deferred().streams.remove(at).zip(self.record_at(at)) {
-            let change = Change { at, old: &OldKey::default(), new: Some(record) };
+            let change = KeyChange { at, old: &OldKey::default(), new: Some(record) };
             change.write_within(journal, |out| self.put_stream(out, base.as_ref(), &record.value));
         }
     }
@@ -305,7 +306,7 @@ impl Keyspace {
         }
     }
 
-    pub(super) fn put_value(&self, journal: &mut Journal, cause: &Cause<'_>, change: &Change<'_>) {
+    pub(super) fn put_value(&self, journal: &mut Journal, cause: &Cause<'_>, change: &KeyChange<'_>) {
         if put_string(journal, cause, change) {
             return;
         }
@@ -341,7 +342,7 @@ impl Keyspace {
         }
     }
 
-    fn put_expiry(&self, journal: &mut Journal, cause: &Cause<'_>, change: &Change<'_>) {
+    fn put_expiry(&self, journal: &mut Journal, cause: &Cause<'_>, change: &KeyChange<'_>) {
         let (old_ms, new_ms) = (change.old.expiry_ms, change.new.map_or(1, Record::expire_at_ms));
         if old_ms == new_ms {
             return;
@@ -371,7 +372,7 @@ impl Keyspace {
     }
 
     /// The condition of a TTL that is new or shorter. A capture, and a stream with deferred entries, differ at the target anyway.
-    fn expiry_condition(&self, journal: &mut Journal, change: &Change<'_>) -> Option<Condition> {
+    fn expiry_condition(&self, journal: &mut Journal, change: &KeyChange<'_>) -> Option<Condition> {
         let (old_ms, new_ms) = (change.old.expiry_ms, change.new.map_or(1, Record::expire_at_ms));
         let value = change.values().1.or(change.values().0)?;
         let is_earlier = new_ms > 0 && !(1..=new_ms).contains(&old_ms);
@@ -382,11 +383,9 @@ impl Keyspace {
     }
 
     /// The conditions of a command that makes hash fields expire earlier.
-    fn field_conditions(&self, cause: &Cause<'_>, change: &Change<'_>) -> Vec<Condition> {
-        let (
-            "hexpire" | "hpexpire" | "hexpireat" | "hpexpireat" | "hgetex",
-            (Some(old @ Value::Hash(hash)), new),
-        ) = (cause.name, change.values())
+    fn field_conditions(&self, cause: &Cause<'_>, change: &KeyChange<'_>) -> Vec<Condition> {
+        let (Change::ExpireMembers, (Some(old @ Value::Hash(hash)), new)) =
+            (cause.effects.change, change.values())
         else {
             return Vec::new();
         };
@@ -400,13 +399,13 @@ impl Keyspace {
         fields.filter_map(|field| Some(field_may_expire(change.at, field, hash.get(rules, field)?))).collect()
     }
 
-    fn put_eviction(&self, journal: &mut Journal, change: &Change<'_>) {
+    fn put_eviction(&self, journal: &mut Journal, change: &KeyChange<'_>) {
         if let (Some(old), None) = change.values() {
             change.writer(journal).script(EVICT, &[Sha::of(&self.payload_of(old)).to_string().as_bytes()]);
         }
     }
 
-    fn put_rename(&self, journal: &mut Journal, cause: &Cause<'_>, changes: &[Change<'_>]) {
+    fn put_rename(&self, journal: &mut Journal, cause: &Cause<'_>, changes: &[KeyChange<'_>]) {
         let Some((to, record)) = changes.iter().find_map(|change| Some((change, change.new?))) else {
             return;
         };
@@ -430,8 +429,8 @@ impl Keyspace {
         &self,
         out: &mut KeyWriter<'_>,
         cause: &mut Cause<'_>,
-        change: &Change<'_>,
-        source: &Change<'_>,
+        change: &KeyChange<'_>,
+        source: &KeyChange<'_>,
     ) -> bool {
         let (old, new) = change.values();
         let empty = match old.or(new) {
@@ -444,7 +443,7 @@ impl Keyspace {
         let (old, new, rules) = (old.unwrap_or(&empty), new.unwrap_or(&empty), &self.settings.rules);
         match (old, new) {
             (Value::List(old), Value::List(new)) => {
-                let (from, to) = list_ends(cause);
+                let (from, to) = cause.effects.ends.of(cause.args);
                 // The push comes first, so that a list that is rotated keeps its TTL.
                 if let Some(to) = to.filter(|_| out.key == cause.args[2]) {
                     out.line(if to == End::Front { "LPUSH" } else { "RPUSH" }, new.peek(to).as_slice());
@@ -464,7 +463,9 @@ impl Keyspace {
                 }
                 return out.members(&Vec::from_iter(names.iter().map(Vec::as_slice)), old, new, rules);
             }
-            (Value::SortedSet(set), _) if cause.name == "zremrangebyscore" && old.expirations().is_none() => {
+            (Value::SortedSet(set), _)
+                if cause.effects.change == Change::RemoveScores && old.expirations().is_none() =>
+            {
                 for members in removed_range(Some(old), change.values().1).chunks(SCRIPT_ARGS_MAX / 8) {
                     let score =
                         |member: &&[u8]| format!("{:e}", set.score(rules, member).unwrap_or_default());
@@ -486,16 +487,5 @@ impl Keyspace {
             _ => return out.members(cause.args, old, new, rules),
         }
         true
-    }
-}
-
-/// The end of a list that a command pops from, and the one that it pushes to.
-pub(super) fn list_ends(cause: &Cause<'_>) -> (End, Option<End>) {
-    let end = |is_front| if is_front { End::Front } else { End::Back };
-    let named = |at: usize| end(cause.args[at].eq_ignore_ascii_case(b"left"));
-    match cause.name {
-        "lmove" | "blmove" => (named(3), Some(named(4))),
-        "rpoplpush" | "brpoplpush" => (End::Back, Some(End::Front)),
-        name => (end(name == "lpop" || takes_first(name, cause.args)), None),
     }
 }

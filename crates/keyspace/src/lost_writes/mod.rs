@@ -6,7 +6,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `commands` | which commands are repeated as they are, and which by their result |
+//! | `commands` | the hook that records one command |
 //! | `conditions`, `guard` | what a write has depended on, and the script that checks it |
 //! | `retries` | ONCE requests that the target has executed too |
 //! | `overwrites`, `consumed` | what such a request repeats or reports, although it is skipped |
@@ -17,7 +17,7 @@
 //! | `queues`, `streams` | the net change of a job queue or a stream |
 
 mod additions;
-pub(crate) mod commands;
+mod commands;
 mod conditions;
 mod consumed;
 mod expiry;
@@ -42,7 +42,7 @@ const SCRIPT_ARGS_MAX: usize = 7000;
 const SCRIPT_BYTES_MAX: usize = 8 << 20;
 
 /// The commands that repeat one write or transaction: each in RESP, with its database.
-pub type Effects = Vec<(usize, Vec<u8>)>;
+pub type Commands = Vec<(usize, Vec<u8>)>;
 
 /// A keyspace that reports the effects of the entries that it applies.
 pub struct LostWrites(Keyspace);
@@ -68,7 +68,7 @@ impl LostWrites {
     }
 
     /// Applies the next entry, which may have no batch. `None` if it comes from a newer version.
-    pub fn apply(&mut self, index: u64, term: u64, batch: Option<&[u8]>) -> Option<Vec<Effects>> {
+    pub fn apply(&mut self, index: u64, term: u64, batch: Option<&[u8]>) -> Option<Vec<Commands>> {
         let mut boundaries = Boundaries(Vec::new());
         match batch.map(|batch| self.0.apply(index, term, batch, &mut boundaries).outcome) {
             Some(Outcome::Unsupported) => return None,
@@ -88,7 +88,7 @@ impl LostWrites {
 
     /// The effects that follow those of all entries.
     #[must_use]
-    pub fn finish(mut self) -> Vec<Effects> {
+    pub fn finish(mut self) -> Vec<Commands> {
         self.0.with_journal(|_, journal| journal.deferred().is_finished = true);
         self.0.put_deferred_if(|_| true);
         self.0.with_journal(|_, journal| journal.delete_skipped_sets());
@@ -97,7 +97,7 @@ impl LostWrites {
     }
 }
 
-fn commands_of(events: Vec<JournalEvent>) -> Effects {
+fn commands_of(events: Vec<JournalEvent>) -> Commands {
     let lines = events.into_iter().flat_map(|event| match event {
         JournalEvent::Command(line) => vec![line],
         JournalEvent::Commit(.., lines) | JournalEvent::ParticipantCommit(_, lines) => lines,

@@ -12,9 +12,10 @@ use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 use quorate_resp::{Decoder, Limits};
 
-use super::commands::{Cause, Repeat};
+use super::commands::Cause;
 use super::guard::Guard;
-use super::keys::{Change, list_ends};
+use super::keys::KeyChange;
+use crate::command::{Change, Repeat, score_options};
 use crate::state::deferred_effects::{Condition, DbKey, DeferredEffects, Fallback, Mark, Writes};
 use crate::state::keyspace::Keyspace;
 use crate::state::psync_journal::{Journal, JournalEvent};
@@ -30,15 +31,15 @@ const FLUSH: usize = usize::MAX;
 
 impl Cause<'_> {
     fn has_zadd_option(&self, name: &[u8]) -> bool {
-        self.name == "zadd"
+        self.effects.change == Change::SetScores
             && self.args[2..self.args.len() - 2].iter().take(4).any(|arg| arg.eq_ignore_ascii_case(name))
     }
 
     /// Whether the effect only adds to a value, so that it removes nothing in any order.
     fn adds(&self) -> bool {
-        self.repeat != Repeat::Elements
-            && ["incr", "decr", "push"].iter().any(|part| self.name.contains(part))
-            || matches!(self.name, "append" | "linsert" | "pfadd")
+        let change = self.effects.change;
+        matches!(change, Change::Increment | Change::IncrementField | Change::BoundedIncrement)
+            || matches!(change, Change::Append | Change::Push | Change::Accumulate)
             || self.has_zadd_option(b"incr")
     }
 
@@ -46,40 +47,29 @@ impl Cause<'_> {
     fn replaces(&self) -> bool {
         let index = |at: usize| parse_i64(self.args[at]).unwrap_or(0);
         self.repeat == Repeat::Rename
-            || self.name == "ltrim" && index(2) > index(3) && (index(2) < 0) == (index(3) < 0)
+            || self.effects.change == Change::Trim && index(2) > index(3) && (index(2) < 0) == (index(3) < 0)
             || self.repeat == Repeat::Value
                 && !self.adds()
                 && !self.is_set_nx()
-                && (self.name == "set" || !self.compares())
-                && !matches!(self.name, "pfmerge" | "bitfield")
+                && (self.effects.change == Change::Set || !self.compares())
+                && self.effects.change != Change::Union
     }
 
     /// Whether the effect drops what the target has for the members that the command names.
     fn replaces_members(&self) -> bool {
-        match self.name {
-            "lrem" => !matches!(self.args[2], b"1" | b"-1"),
-            "hsetnx" => false,
+        match self.effects.change {
+            Change::RemoveElements => !matches!(self.args[2], b"1" | b"-1"),
+            Change::SetFieldIfMissing => false,
             _ => !self.adds() && ![b"nx", b"gt", b"lt"].iter().any(|name| self.has_zadd_option(*name)),
         }
     }
 
     /// The members that the command names, each with the position of its arguments.
     fn members(&self) -> Vec<(&[u8], Range<usize>)> {
-        let (first, width, name) = match self.name {
-            "hset" | "hmset" | "hsetnx" | "hincrby" | "hincrbyfloat" | "setbit" => (2, 2, 0),
-            "sadd" | "srem" | "hdel" | "zrem" | "lpush" | "rpush" => (2, 1, 0),
-            "zincrby" | "lrem" => (2, 2, 1),
-            "smove" => (3, 1, 0),
-            "zadd" => {
-                let is_option = |arg: &&&[u8]| {
-                    ["nx", "xx", "gt", "lt", "ch", "incr"]
-                        .iter()
-                        .any(|name| arg.eq_ignore_ascii_case(name.as_bytes()))
-                };
-                (2 + self.args[2..].iter().take_while(is_option).count(), 2, 1)
-            }
-            _ => return Vec::new(),
-        };
+        let Some((mut first, width, name)) = self.effects.members else { return Vec::new() };
+        if self.effects.change == Change::SetScores {
+            first += score_options(self.args).len();
+        }
         (first..self.args.len() + 1 - width)
             .step_by(width)
             .map(|at| (self.args[at + name], at..at + width))
@@ -115,7 +105,6 @@ impl DeferredEffects {
     /// Whether the effect may depend on data, or drop data that the request returns.
     fn depends_on_data(&self, cause: &Cause<'_>) -> bool {
         self.in_script
-            || matches!(cause.name, "getdel" | "getset" | "hgetdel")
             || cause.has_option("GET")
             || self.has_reads && !cause.adds() && cause.repeat != Repeat::Expiry
     }
@@ -140,7 +129,9 @@ impl DeferredEffects {
         let replacing = if cause.repeat == Repeat::Expiry { all } else { key.map(|key| &key.replacing) };
         let conflicting = match member {
             _ if cause.adds() || cause.repeat == Repeat::Elements => [key.map(|key| &key.partial), None],
-            Some(_) if cause.name != "lrem" => [key.map(|key| &key.partial), own.map(|own| &own.adding)],
+            Some(_) if cause.effects.change != Change::RemoveElements => {
+                [key.map(|key| &key.partial), own.map(|own| &own.adding)]
+            }
             _ => [all, None],
         };
         Earlier {
@@ -150,13 +141,19 @@ impl DeferredEffects {
     }
 
     /// `removed` are the members that a pop has removed.
-    fn note_write(&mut self, cause: &Cause<'_>, change: &Change<'_>, removed: &[Box<[u8]>], number: usize) {
+    fn note_write(
+        &mut self,
+        cause: &Cause<'_>,
+        change: &KeyChange<'_>,
+        removed: &[Box<[u8]>],
+        number: usize,
+    ) {
         let session = self.request.map_or(0, |request| request.session);
         let (key, members) = (self.written.entry(change.at.clone()).or_default(), cause.members());
         key.all.push(session, number);
         if cause.replaces() {
             key.replacing.push(session, number);
-        } else if cause.name == "zremrangebyscore" {
+        } else if cause.effects.change == Change::RemoveScores {
             // The target may have other members in that range.
             return key.partial.push(session, number);
         } else if members.is_empty()
@@ -166,7 +163,7 @@ impl DeferredEffects {
             key.partial.push(session, number);
         }
         let named =
-            members.iter().filter(|_| !cause.name.ends_with("push")).map(|(name, _)| Box::from(*name));
+            members.iter().filter(|_| cause.effects.change != Change::Push).map(|(name, _)| Box::from(*name));
         for name in named.chain(removed.iter().cloned()) {
             let member = key.members.entry(name).or_default();
             if cause.replaces_members() { &mut member.replacing } else { &mut member.adding }
@@ -242,7 +239,7 @@ impl Keyspace {
         start: Mark,
         conditions: &[Condition],
         cause: &Cause<'_>,
-        changes: &[Change<'_>],
+        changes: &[KeyChange<'_>],
     ) {
         let is_tracked = journal.deferred().shared_token > 0
             && start.events < journal.events.len()
@@ -266,7 +263,7 @@ impl Keyspace {
         &self,
         events: &[JournalEvent],
         cause: &Cause<'_>,
-        change: &Change<'_>,
+        change: &KeyChange<'_>,
     ) -> Vec<Box<[u8]>> {
         let (Repeat::Elements, (Some(old @ (Value::Set(_) | Value::SortedSet(_))), new)) =
             (cause.repeat, change.values())
@@ -288,7 +285,13 @@ impl Keyspace {
         members
     }
 
-    fn put_fallbacks(&self, journal: &mut Journal, start: Mark, cause: &Cause<'_>, changes: &[Change<'_>]) {
+    fn put_fallbacks(
+        &self,
+        journal: &mut Journal,
+        start: Mark,
+        cause: &Cause<'_>,
+        changes: &[KeyChange<'_>],
+    ) {
         let (events, members) = (start.events..journal.events.len(), cause.members());
         let is_move = cause.repeat != Repeat::Value && changes.len() == 2;
         let is_dependent = journal.deferred().depends_on_data(cause);
@@ -336,12 +339,12 @@ impl Keyspace {
     }
 
     /// Writes what a move has added to its destination.
-    fn put_destination(&self, journal: &mut Journal, cause: &Cause<'_>, change: &Change<'_>) {
-        match (change.values().1, list_ends(cause).1) {
+    fn put_destination(&self, journal: &mut Journal, cause: &Cause<'_>, change: &KeyChange<'_>) {
+        match (change.values().1, cause.effects.ends.of(cause.args).1) {
             (Some(Value::List(list)), Some(end)) => change.write_within(journal, |out| {
                 out.line(if end == End::Front { "LPUSH" } else { "RPUSH" }, list.peek(end).as_slice());
             }),
-            _ if cause.name == "smove" => {
+            _ if cause.effects.change == Change::MoveMember => {
                 change.write_within(journal, |out| out.line("SADD", &cause.args[3..]))
             }
             _ if cause.repeat == Repeat::Rename => self.put_value(journal, cause, change),

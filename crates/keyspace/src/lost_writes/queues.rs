@@ -11,7 +11,8 @@ use quorate_script::Sha;
 
 use super::SCRIPT_BYTES_MAX;
 use super::guard::Guard;
-use super::keys::{Change, PAYLOAD_BYTES_MAX};
+use super::keys::{KeyChange, PAYLOAD_BYTES_MAX};
+use crate::command::Change;
 use crate::psync::translate::KeyWriter;
 use crate::state::deferred_effects::{ChangedQueue, DeferredEffects};
 use crate::state::keyspace::Keyspace;
@@ -65,7 +66,7 @@ impl Line {
 }
 
 impl DeferredEffects {
-    pub(super) fn queue_changed(&mut self, change: &Change<'_>, command: &str, new: &Queue) {
+    pub(super) fn queue_changed(&mut self, change: &KeyChange<'_>, command: Change, new: &Queue) {
         let (old, empty) = (change.values().0.and_then(|old| old.as_queue().ok()), Queue::default());
         let numbers = new.changed_jobs(old.unwrap_or(&empty));
         let added = BTreeSet::from_iter(
@@ -80,7 +81,8 @@ impl DeferredEffects {
             expiry_ms: change.old.expiry_ms,
             ..ChangedQueue::default()
         });
-        changed.is_processed |= command != "qadd" || numbers.iter().any(|number| !added.contains(number));
+        changed.is_processed |=
+            command != Change::AddJob || numbers.iter().any(|number| !added.contains(number));
         if self.in_inherited_job {
             changed.derived_jobs.extend(added);
         } else {
@@ -88,13 +90,13 @@ impl DeferredEffects {
             // The job of a retry does not stand in for one that was replaced or has dependents, or whose ID the target had in use.
             for job in numbers
                 .iter()
-                .filter(|_| matches!(command, "qadd" | "qsaga"))
+                .filter(|_| matches!(command, Change::AddJob | Change::AddSaga))
                 .filter_map(|number| new.job(*number))
             {
                 let was_in_use = !job.name.is_empty()
                     && changed.base.as_ref().is_some_and(|base| !base.resolve_id(&job.name).is_empty());
                 changed.replaced.extend(
-                    (!added.contains(&job.number) && !job.name.is_empty() && command == "qadd")
+                    (!added.contains(&job.number) && !job.name.is_empty() && command == Change::AddJob)
                         .then_some(job.number),
                 );
                 let own = (was_in_use || !added.contains(&job.number)).then_some(&job.number);

@@ -4,6 +4,7 @@ use quorate_data::types::stream::{Group, Stream, StreamId};
 use quorate_data::value::Value;
 
 use super::fits_script;
+use crate::command::Change;
 use crate::psync::streams::{group_difference, removed};
 use crate::psync::translate::KeyWriter;
 use crate::state::keyspace::Keyspace;
@@ -66,7 +67,7 @@ impl Keyspace {
                 );
             };
             let has_entry = |id| old.contains(id) || new.contains(id);
-            group_difference(out, "", &[group.name()], Some(&before), group, &has_entry, &claim);
+            group_difference(out, Change::Other, &[group.name()], Some(&before), group, &has_entry, &claim);
             if has_moved {
                 let (shared, mut args) = (to.min(old.last_id()).to_string(), vec![group.name()]);
                 args.extend([&from, &last, &shared, &own, &count].map(String::as_bytes));

@@ -4,7 +4,8 @@ use quorate_data::number::{I64_TEXT_BYTES_MAX, parse_i64};
 use quorate_data::value::Value;
 
 use super::commands::Cause;
-use super::keys::Change;
+use super::keys::KeyChange;
+use crate::command::Change;
 use crate::state::psync_journal::Journal;
 
 /// A key that exists only within one transaction of the replay.
@@ -16,7 +17,7 @@ pub(super) fn text_of(value: Option<&Value>) -> Option<Vec<u8>> {
 }
 
 /// Returns false if the command is repeated by its new value.
-pub(super) fn put_string(journal: &mut Journal, cause: &Cause<'_>, change: &Change<'_>) -> bool {
+pub(super) fn put_string(journal: &mut Journal, cause: &Cause<'_>, change: &KeyChange<'_>) -> bool {
     let expiry_ms = change.new.map_or(0, |record| record.expire_at_ms());
     match (text_of(change.values().0), text_of(change.values().1)) {
         (None, Some(new)) if cause.is_set_nx() => match expiry_ms {
@@ -25,14 +26,15 @@ pub(super) fn put_string(journal: &mut Journal, cause: &Cause<'_>, change: &Chan
         },
         (Some(old), None) if cause.compares() => change.writer(journal).line("DELEX", &[b"IFEQ", &old]),
         // The sources may have expired.
-        (_, Some(new)) if cause.name == "pfmerge" => {
+        (_, Some(new)) if cause.effects.change == Change::Union => {
             journal.line(cause.db, &[b"SET", SCRATCH_KEY, &new]);
             change.write_within(journal, |out| out.line("PFMERGE", &[SCRATCH_KEY]));
             journal.line(cause.db, &[b"DEL", SCRATCH_KEY]);
             return true;
         }
         (old, Some(new))
-            if cause.name == "increx" && (old.is_none() || change.old.expiry_ms == expiry_ms) =>
+            if cause.effects.change == Change::BoundedIncrement
+                && (old.is_none() || change.old.expiry_ms == expiry_ms) =>
         {
             let numbers = parse_i64(&new).zip(old.map_or(Some(0), |old| parse_i64(&old)));
             let Some(step) = numbers.and_then(|(new, old)| new.checked_sub(old)) else { return false };

@@ -8,12 +8,13 @@ use quorate_inject::{Bug, is_injected};
 
 use super::member_ttl::AT_ONCE;
 use super::translate::KeyWriter;
+use crate::command::Change;
 
-/// Writes the commands that turn `old` into `new`. `name` and `args` are those of the original command, and narrow the search. Returns
+/// Writes the commands that turn `old` into `new`. `change` and `args` are those of the original command, and narrow the search. Returns
 /// false if no commands can do it.
 pub(super) fn difference(
     key_writer: &mut KeyWriter<'_>,
-    name: &str,
+    change: Change,
     args: &[&[u8]],
     old: &Stream,
     new: &Stream,
@@ -31,7 +32,7 @@ pub(super) fn difference(
     }
     let has = |id| old.contains(id) || new.contains(id);
     if !new.groups().all(|group| {
-        group_difference(key_writer, name, args, old.group(group.name()), group, &has, &force_claim)
+        group_difference(key_writer, change, args, old.group(group.name()), group, &has, &force_claim)
     }) {
         return false;
     }
@@ -103,7 +104,7 @@ fn force_claim(key_writer: &mut KeyWriter<'_>, words: &[&[u8]], _was_pending: bo
 
 pub(crate) fn group_difference(
     key_writer: &mut KeyWriter<'_>,
-    name: &str,
+    change: Change,
     args: &[&[u8]],
     old: Option<&Group>,
     new: &Group,
@@ -118,7 +119,7 @@ pub(crate) fn group_difference(
     }
     let empty = Group::new(new.name(), StreamId::MIN, None);
     let old = old.unwrap_or(&empty);
-    for id in changed_deliveries(name, args, old, new) {
+    for id in changed_deliveries(change, args, old, new) {
         let Some(pending) = new.pending(id) else {
             key_writer.line("XACK", &[new.name(), id.to_string().as_bytes()]);
             continue;
@@ -151,13 +152,13 @@ pub(crate) fn group_difference(
 }
 
 /// The IDs whose pending state has changed. For the common commands this avoids a scan of the whole pending list.
-fn changed_deliveries(name: &str, args: &[&[u8]], old: &Group, new: &Group) -> BTreeSet<StreamId> {
+fn changed_deliveries(change: Change, args: &[&[u8]], old: &Group, new: &Group) -> BTreeSet<StreamId> {
     let facts = |pending: &Pending| (pending.owner.clone(), pending.delivered_ms, pending.deliveries);
     let differs = |id: &StreamId| old.pending(*id).map(facts) != new.pending(*id).map(facts);
-    let likely = match name {
-        "xack" | "xackdel" | "xdelex" | "xclaim" | "xnack" => Some(named_ids(args)),
-        _ if name == "xadd" || !args.contains(&new.name()) => Some(BTreeSet::new()),
-        "xreadgroup" if reads_only_new_entries(args) => {
+    let likely = match change {
+        Change::UpdatePending | Change::DeletePending => Some(named_ids(args)),
+        _ if change == Change::AddEntry || !args.contains(&new.name()) => Some(BTreeSet::new()),
+        Change::Deliver if reads_only_new_entries(args) => {
             Some(new.pending_from(old.last_id()).map(|p| p.id).collect())
         }
         _ => None,

@@ -1,13 +1,11 @@
 //! Translates the effect of a command into Redis commands with the same effect.
-//!
-//! A command without a specific translation is sent as its result, the whole value. A new command is therefore replicated correctly without
-//! any change here.
 
 use quorate_data::encodings::EncodingRules;
 use quorate_data::error::CommandError;
 use quorate_data::number::I64_TEXT_BYTES_MAX;
 use quorate_data::random::Random;
 use quorate_data::rdb::{self, Version};
+use quorate_data::types::list::End;
 use quorate_data::types::sample::sample;
 use quorate_data::types::sorted_set::SortedSet;
 use quorate_data::types::stream::Stream;
@@ -19,80 +17,22 @@ use super::streams;
 use crate::command::context::WriteCtx;
 use crate::command::reply::Reply;
 use crate::command::routing::keys_of;
-use crate::command::{WriteFn, named};
+use crate::command::{Change, Command, Effects, Group, Psync, WriteFn};
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::psync_journal::{Journal, OldKey, is_quorate_only};
 use crate::state::table::Record;
 
-/// How the effect of a command is translated.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Translation {
-    /// Sent verbatim: Redis has it with all its options, and it changes each key that its effect depends on.
-    Verbatim,
-    /// Sent verbatim if the replica has the same source keys: it computes a key from others, without floating-point arithmetic.
-    Derived,
-    /// It replaces a sorted set, often by a similar one.
-    Store,
-    /// It moves a range of members from the first key to the second.
-    MoveRange,
-    /// Sent as this non-blocking command, with all arguments but the timeout.
-    NonBlocking(&'static str),
-    /// It pops elements from one end.
-    Pop,
-    /// It removes adjacent members of a sorted set.
-    Ranks,
-    /// It removes random members.
-    Pick,
-    /// It changes only members that it names.
-    Members,
-    /// It changes only the TTL of a key.
-    Expiry,
-    /// It only migrates a key to another shard, so nothing is sent.
-    Silent,
-    WholeValue,
-}
-
-impl Translation {
-    pub(crate) fn of(name: &str) -> Self {
-        match name {
-            "append" | "setrange" | "setbit" | "bitfield" | "incr" | "incrby" | "decr" | "decrby"
-            | "pfadd" | "lpush" | "rpush" | "lpushx" | "rpushx" | "lpop" | "rpop" | "linsert" | "lset"
-            | "lrem" | "ltrim" | "lmove" | "rpoplpush" | "hset" | "hmset" | "hsetnx" | "hdel" | "hincrby"
-            | "sadd" | "srem" | "smove" | "zrem" | "zpopmin" | "zpopmax" | "zremrangebyrank" | "rename"
-            | "renamenx" | "move" => Self::Verbatim,
-            "copy" | "sunionstore" | "sinterstore" | "sdiffstore" | "zdiffstore" | "bitop" | "pfmerge" => {
-                Self::Derived
-            }
-            "zunionstore" | "zinterstore" | "zrangestore" | "geosearchstore" | "georadius"
-            | "georadiusbymember" => Self::Store,
-            "zmove" | "bzmove" => Self::MoveRange,
-            "blmove" => Self::NonBlocking("LMOVE"),
-            "brpoplpush" => Self::NonBlocking("RPOPLPUSH"),
-            "blpop" | "brpop" | "lmpop" | "blmpop" | "bzpopmin" | "bzpopmax" | "zmpop" | "bzmpop" => {
-                Self::Pop
-            }
-            "spop" => Self::Pick,
-            // Servers differ in the spellings of a float that they accept.
-            "zadd" | "zincrby" | "geoadd" | "zmovemember" => Self::Members,
-            "zremrangebyscore" | "zremrangebylex" => Self::Ranks,
-            "hincrbyfloat" | "hsetex" | "hgetex" | "hgetdel" | "saddex" => Self::Members,
-            "expire" | "pexpire" | "expireat" | "pexpireat" | "persist" | "getex" => Self::Expiry,
-            // The HEXPIRE family.
-            _ if name.contains("expire") || name.ends_with("persist") => Self::Members,
-            _ => Self::WholeValue,
-        }
-    }
-
+impl Psync {
     /// Whether the effect is found by comparing a value with its previous state.
     fn needs_old_value(self) -> bool {
         matches!(self, Self::Pop | Self::Pick | Self::Ranks | Self::Members | Self::Store | Self::MoveRange)
     }
 }
 
-/// The command that has changed keys. The name is empty for changes outside of commands.
+/// The command that has changed keys.
 struct Cause<'a> {
-    name: &'static str,
-    translation: Translation,
+    effects: &'static Effects,
+    translation: Psync,
     db: usize,
     args: &'a [&'a [u8]],
     random: Random,
@@ -101,25 +41,42 @@ struct Cause<'a> {
 impl WriteCtx<'_> {
     /// Calls the handler of the command, and records its effect for Redis replicas and other regions, and its author for the history.
     #[inline(always)]
-    pub(crate) fn call(&mut self, handler: WriteFn, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    pub(crate) fn call(
+        &mut self,
+        command: &'static Command,
+        handler: WriteFn,
+        reply: &mut Reply<'_>,
+    ) -> Result<(), CommandError> {
         if self.keyspace.capture_count() > 0 {
             self.check_origins()?;
         }
-        if self.keyspace.scans.is_idle() { handler(self, reply) } else { self.call_recorded(handler, reply) }
+        if self.keyspace.scans.is_idle() {
+            handler(self, reply)
+        } else {
+            self.call_recorded(command, handler, reply)
+        }
     }
 
     #[inline(never)]
-    fn call_recorded(&mut self, handler: WriteFn, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    fn call_recorded(
+        &mut self,
+        command: &'static Command,
+        handler: WriteFn,
+        reply: &mut Reply<'_>,
+    ) -> Result<(), CommandError> {
         if let Some(history) = &mut self.keyspace.scans.history {
             history.begin_command(self.keyspace.caller, self.args);
         }
         let mut call = |ctx: &mut Self| match &ctx.keyspace.scans.journal {
             None => handler(ctx, reply),
-            Some(journal) if journal.deferred.is_some() => ctx.call_lost(handler, reply),
-            Some(_) => ctx.call_journaled(handler, reply),
+            Some(journal) if journal.deferred.is_some() => ctx.call_lost(command, handler, reply),
+            Some(_) => ctx.call_journaled(command, handler, reply),
         };
-        let result =
-            if self.keyspace.scans.regions.is_some() { self.call_in_region(call) } else { call(self) };
+        let result = if self.keyspace.scans.regions.is_some() {
+            self.call_in_region(command, call)
+        } else {
+            call(self)
+        };
         if let Some(history) = &mut self.keyspace.scans.history {
             history.end_command();
         }
@@ -128,28 +85,30 @@ impl WriteCtx<'_> {
     }
 
     #[cold]
-    fn call_journaled(&mut self, handler: WriteFn, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-        let name = named(self.args).map_or("", |command| command.name);
-        let translation = match Translation::of(name) {
-            _ if matches!(self.arg(0), b"\0leave" | b"\0arrive") => Translation::Silent,
+    fn call_journaled(
+        &mut self,
+        command: &'static Command,
+        handler: WriteFn,
+        reply: &mut Reply<'_>,
+    ) -> Result<(), CommandError> {
+        let effects = &command.effects;
+        let translation = match effects.psync {
             // Valkey, and Redis before 8.2, lack the other operations.
-            _ if name == "bitop"
+            _ if effects.change == Change::Bitwise
                 && !["and", "or", "xor", "not"]
                     .iter()
                     .any(|known| self.arg(1).eq_ignore_ascii_case(known.as_bytes())) =>
             {
-                Translation::WholeValue
+                Psync::WholeValue
             }
-            Translation::Derived if self.keyspace.is_replicated_exactly(self.db(), self.args) => {
-                Translation::Verbatim
-            }
-            Translation::Derived if name == "zdiffstore" => Translation::Store,
+            Psync::Derived if self.keyspace.is_replicated_exactly(self.db(), self.args) => Psync::Verbatim,
+            Psync::Derived if command.group == Group::SortedSet => Psync::Store,
             translation => translation,
         };
         if let Some(journal) = self.keyspace.journal() {
             journal.keeps_values = translation.needs_old_value();
         }
-        let mut cause = Cause { name, translation, db: self.db(), args: self.args, random: self.random() };
+        let mut cause = Cause { effects, translation, db: self.db(), args: self.args, random: self.random() };
         let result = handler(self, reply);
         self.keyspace.put_touched(&mut cause);
         result
@@ -178,8 +137,8 @@ impl Keyspace {
             self.put_implicit_changes();
         } else {
             self.put_touched(&mut Cause {
-                name: "",
-                translation: Translation::Members,
+                effects: &Effects::MEMBERS,
+                translation: Psync::Members,
                 db: 0,
                 args: &[],
                 random: Random::new(0),
@@ -191,7 +150,7 @@ impl Keyspace {
         let Some(journal) = self.scans.journal.as_deref_mut() else { return };
         let (mut touched, rules) = (std::mem::take(&mut journal.touched), &self.settings.rules);
         journal.keeps_values = false;
-        if touched.is_empty() || cause.translation == Translation::Silent || journal.has_overflowed() {
+        if touched.is_empty() || cause.translation == Psync::Silent || journal.has_overflowed() {
             return;
         }
         for ((db, key), before) in &mut touched {
@@ -204,14 +163,14 @@ impl Keyspace {
         }
         let is_plain = !touched.values().any(|before| before.was_quorate_only);
         match (cause.translation, cause.args) {
-            (Translation::Verbatim, args) if is_plain => return journal.line(cause.db, args),
-            (Translation::NonBlocking(name), [_, args @ .., _]) if is_plain => {
+            (Psync::Verbatim, args) if is_plain => return journal.line(cause.db, args),
+            (Psync::NonBlocking(name), [_, args @ .., _]) if is_plain => {
                 return journal.line(cause.db, &[&[name.as_bytes()], args].concat());
             }
             _ => {}
         }
         let moved = match cause.args {
-            [_, source, ..] if cause.translation == Translation::MoveRange => {
+            [_, source, ..] if cause.translation == Psync::MoveRange => {
                 let old = touched.get(&(cause.db, (*source).into())).and_then(|before| before.value.as_ref());
                 let new = self.databases[cause.db].table.get(rules.hash(source), source);
                 removed_range(old, new.map(|record| &record.value))
@@ -271,7 +230,7 @@ impl KeyWriter<'_> {
         }
     }
 
-    /// Writes the change of a key as a delta. Returns false if the whole value must be sent. `moved` are the members of [`Translation::MoveRange`].
+    /// Writes the change of a key as a delta. Returns false if the whole value must be sent. `moved` are the members of [`Psync::MoveRange`].
     fn difference(
         &mut self,
         cause: &mut Cause<'_>,
@@ -281,36 +240,33 @@ impl KeyWriter<'_> {
         rules: &EncodingRules,
     ) -> bool {
         match (cause.translation, &before.value, &record.value) {
-            (Translation::Store, Some(old), new) => {
+            (Psync::Store, Some(old), new) => {
                 let Some(changed) = changed_scores(old, new, rules) else { return false };
                 if !self.members(&changed, old, new, rules) {
                     return false;
                 }
             }
             _ if before.is_replaced => return false,
-            (Translation::Expiry, ..) => {}
-            (Translation::Pop, Some(Value::List(old)), Value::List(new)) => {
+            (Psync::Expiry, ..) => {}
+            (Psync::Pop, Some(Value::List(old)), Value::List(new)) => {
                 self.pop(
-                    if takes_first(cause.name, cause.args) { "LPOP" } else { "RPOP" },
+                    if cause.effects.ends.of(cause.args).0 == End::Front { "LPOP" } else { "RPOP" },
                     old.len() - new.len(),
                 );
             }
-            (Translation::Pop, Some(Value::SortedSet(old)), Value::SortedSet(new)) => {
+            (Psync::Pop, Some(Value::SortedSet(old)), Value::SortedSet(new)) => {
                 self.pop(
-                    if takes_first(cause.name, cause.args) { "ZPOPMIN" } else { "ZPOPMAX" },
+                    if cause.effects.ends.of(cause.args).0 == End::Front { "ZPOPMIN" } else { "ZPOPMAX" },
                     old.len() - new.len(),
                 );
             }
-            (Translation::Ranks, Some(Value::SortedSet(old)), Value::SortedSet(new))
-                if new.len() == old.len() => {}
-            (Translation::Ranks, Some(Value::SortedSet(old)), Value::SortedSet(new))
-                if new.len() < old.len() =>
-            {
+            (Psync::Ranks, Some(Value::SortedSet(old)), Value::SortedSet(new)) if new.len() == old.len() => {}
+            (Psync::Ranks, Some(Value::SortedSet(old)), Value::SortedSet(new)) if new.len() < old.len() => {
                 let first = first_difference(old, new);
                 let last = first + old.len() - new.len() - 1;
                 self.line("ZREMRANGEBYRANK", &[first.to_string().as_bytes(), last.to_string().as_bytes()]);
             }
-            (Translation::Pick, Some(Value::Set(old)), Value::Set(new)) => {
+            (Psync::Pick, Some(Value::Set(old)), Value::Set(new)) => {
                 for member in old.at(&sample(&mut cause.random, old.len(), old.len() - new.len())) {
                     let mut scratch = [0; I64_TEXT_BYTES_MAX];
                     let member = member.bytes(&mut scratch);
@@ -320,17 +276,19 @@ impl KeyWriter<'_> {
                     self.line("SREM", &[member]);
                 }
             }
-            (Translation::Members | Translation::MoveRange, Some(old), new) if new.member_count() > 0 => {
-                let names = if cause.translation == Translation::Members { cause.args } else { moved };
+            (Psync::Members | Psync::MoveRange, Some(old), new) if new.member_count() > 0 => {
+                let names = if cause.translation == Psync::Members { cause.args } else { moved };
                 if !self.members(names, old, new, rules) {
                     return false;
                 }
             }
             (_, old, Value::Stream(new)) => {
                 let is_told = match old {
-                    Some(Value::Stream(old)) => streams::difference(self, cause.name, cause.args, old, new),
-                    _ if cause.name != "xadd" || new.is_empty() => false,
-                    _ => streams::difference(self, cause.name, cause.args, &Stream::new(), new),
+                    Some(Value::Stream(old)) => {
+                        streams::difference(self, cause.effects.change, cause.args, old, new)
+                    }
+                    _ if cause.effects.change != Change::AddEntry || new.is_empty() => false,
+                    _ => streams::difference(self, cause.effects.change, cause.args, &Stream::new(), new),
                 };
                 if !is_told {
                     return false;
@@ -385,15 +343,4 @@ fn first_difference(old: &SortedSet, new: &SortedSet) -> usize {
         }
     }
     low
-}
-
-/// Whether a command of [`Translation::Pop`] takes from the front.
-pub(crate) fn takes_first(name: &str, args: &[&[u8]]) -> bool {
-    if !name.ends_with("mpop") {
-        return matches!(name, "blpop" | "bzpopmin");
-    }
-    // Only `COUNT n` can follow the keyword that names the end.
-    let ends = [("left", true), ("min", true), ("right", false), ("max", false)];
-    let end = |arg: &&[u8]| ends.into_iter().find(|(word, _)| arg.eq_ignore_ascii_case(word.as_bytes()));
-    args.iter().rev().find_map(end).is_some_and(|(_, is_first)| is_first)
 }

@@ -10,7 +10,7 @@ use quorate_script::Sha;
 
 use crate::command::admission::Route;
 use crate::command::routing::{resolve_any, unwrap_once};
-use crate::command::{Command, Control, Flags, Handler, Nested, Props, ScriptSource, Secrets};
+use crate::command::{Change, Command, Control, Flags, Handler, Nested, Props, ScriptSource, Secrets};
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::table::{Destination, Placement, SLOTS, Scope, Service, slot_of};
 use crate::state::users::NODE_USER;
@@ -194,8 +194,8 @@ impl Keyspace {
             placement.is_active()
                 && placement.table.rules.0.iter().all(|(prefix, _)| placement.may_write(prefix))
         };
-        match inner.name {
-            "swapdb" => return Err(NO_SWAP),
+        match inner.effects.change {
+            Change::SwapDb => return Err(NO_SWAP),
             _ if inner.has(Props::CREATES_ANY_KEY) && !writes_all() => return Err(FOREIGN_KEYS),
             // A node applies the users of its configuration file at its start. Outside of the primary region the handler skips them.
             _ if inner.secrets == Secrets::AclRules && user == NODE_USER => return Ok(()),

@@ -22,7 +22,7 @@ mod membership;
 mod plan;
 mod record;
 mod status;
-pub(crate) mod translate;
+mod translate;
 
 use quorate_data::error::CommandError;
 use serde::{Deserialize, Serialize};

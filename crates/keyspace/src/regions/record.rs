@@ -3,9 +3,9 @@
 use quorate_data::error::CommandError;
 use smallvec::SmallVec;
 
-use super::translate::{Cause, Translation};
+use super::translate::Cause;
 use crate::command::context::WriteCtx;
-use crate::command::named;
+use crate::command::{Command, Region};
 use crate::state::key::Key;
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::effect::Effect;
@@ -19,15 +19,16 @@ impl WriteCtx<'_> {
     /// Calls the handler of a command, and records its effects.
     pub(crate) fn call_in_region(
         &mut self,
+        command: &'static Command,
         call: impl FnOnce(&mut Self) -> Result<(), CommandError>,
     ) -> Result<(), CommandError> {
         self.keyspace.record_changes();
-        let name = named(self.args).map_or("", |command| command.name);
-        let translation = Translation::of(name, self.args);
+        let effects = &command.effects;
+        let translation = Region::for_arguments(effects, self.args);
         if let Some(regions) = &mut self.keyspace.scans.regions {
             regions.recorder.ignores_old_values = translation.follows_from_arguments();
         }
-        let mut cause = Cause { name, translation, db: self.db(), args: self.args, random: self.random() };
+        let mut cause = Cause { effects, translation, db: self.db(), args: self.args, random: self.random() };
         let result = call(self);
         if result.is_ok() {
             self.keyspace.touch_unchanged(&cause);

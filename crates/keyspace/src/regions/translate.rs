@@ -1,7 +1,4 @@
 //! Derives the effects of a command on one key, from its arguments and from the old and the new value.
-//!
-//! A command without a specific translation has its result as its effect: the whole value. A new command therefore converges without any
-//! change here.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -18,92 +15,31 @@ use quorate_inject::{Bug, is_injected};
 use smallvec::SmallVec;
 
 use crate::command::bitmaps::field::written_bits;
-use crate::psync::translate::{removed_range, takes_first};
+use crate::command::{Change, Effects, Region, score_options};
+use crate::psync::translate::removed_range;
 use crate::state::contents::put_whole;
 use crate::state::keyspace::is_past;
 use crate::state::regions::effect::{Op, encode};
 use crate::state::regions::recorder::Touched;
 use crate::state::table::Record;
 
-/// How the effects of a command are found.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Translation {
-    /// The operation takes the command's arguments.
-    Verbatim(Op),
-    /// INCR, DECR or DECRBY.
-    Step,
-    Bits,
-    /// It writes or removes each member that it names, from this argument on and with this distance.
-    Writes(usize, usize),
-    /// It adds to a member. The numbers are the positions of the member and of the increment.
-    Increments(Op, usize, usize),
-    /// It changes only members that it names, perhaps under a condition.
-    Members,
-    /// It removes adjacent members of a sorted set, and may add them to another.
-    Ranks,
-    /// SPOP.
-    Pick,
-    List,
-    /// INCREX.
-    Counter,
-    Expiry,
-    Delete,
-    /// A stream or a queue that is changed in place is compared with its old state. Any other value is sent whole.
-    Other,
-}
-
 fn is(word: &[u8], name: &str) -> bool {
     word.eq_ignore_ascii_case(name.as_bytes())
 }
 
-impl Translation {
-    pub(crate) fn of(name: &str, args: &[&[u8]]) -> Self {
-        match name {
-            "set" => Self::Other,
-            "incrby" => Self::Verbatim(Op::IncrBy),
-            "incrbyfloat" => Self::Verbatim(Op::IncrByFloat),
-            "append" => Self::Verbatim(Op::Append),
-            "setrange" => Self::Verbatim(Op::SetRange),
-            "pfadd" => Self::Verbatim(Op::PfAdd),
-            "lpush" | "lpushx" => Self::Verbatim(Op::LPush),
-            "rpush" | "rpushx" => Self::Verbatim(Op::RPush),
-            "linsert" => Self::Verbatim(Op::LInsert),
-            "incr" | "decr" | "decrby" => Self::Step,
-            "setbit" | "bitfield" => Self::Bits,
-            "hset" | "hmset" => Self::Writes(2, 2),
-            "sadd" | "srem" | "hdel" | "zrem" => Self::Writes(2, 1),
-            "hincrby" => Self::Increments(Op::HIncrBy, 2, 3),
-            "hincrbyfloat" => Self::Increments(Op::HIncrByFloat, 2, 3),
-            "zincrby" => Self::Increments(Op::ZIncrBy, 3, 2),
-            "zadd" => {
-                let is_option = |word: &&&[u8]| {
-                    ["nx", "xx", "gt", "lt", "ch", "incr"].iter().any(|option| is(word, option))
-                };
-                let options = &args[2..2 + args[2..].iter().take_while(is_option).count()];
-                match options.iter().find(|option| !is(option, "ch")) {
-                    None => Self::Writes(options.len() + 3, 2),
-                    _ if options.iter().any(|option| is(option, "incr")) => {
-                        Self::Increments(Op::ZIncrBy, args.len() - 1, args.len() - 2)
-                    }
-                    _ => Self::Members,
-                }
+impl Region {
+    /// That of a command with these arguments.
+    pub(crate) fn for_arguments(effects: &Effects, args: &[&[u8]]) -> Self {
+        if effects.change != Change::SetScores {
+            return effects.region;
+        }
+        let options = score_options(args);
+        match options.iter().find(|option| !is(option, "ch")) {
+            None => Self::Writes(options.len() + 3, 2),
+            _ if options.iter().any(|option| is(option, "incr")) => {
+                Self::Increments(Op::ZIncrBy, args.len() - 1, args.len() - 2)
             }
-            "hsetnx" | "hsetex" | "hgetex" | "hgetdel" | "saddex" | "smove" | "geoadd" | "zmovemember" => {
-                Self::Members
-            }
-            "zpopmin" | "zpopmax" | "bzpopmin" | "bzpopmax" | "zmpop" | "bzmpop" | "zmove" | "bzmove"
-            | "zremrangebyrank" | "zremrangebyscore" | "zremrangebylex" => Self::Ranks,
-            "spop" => Self::Pick,
-            "lpop" | "rpop" | "blpop" | "brpop" | "lmpop" | "blmpop" | "lmove" | "blmove" | "rpoplpush"
-            | "brpoplpush" | "ltrim" | "lrem" | "lset" => Self::List,
-            "increx" => Self::Counter,
-            "expire" | "pexpire" | "expireat" | "pexpireat" | "persist" | "getex" => Self::Expiry,
-            "del" | "unlink" => Self::Delete,
-            // The HEXPIRE family.
-            _ if !name.contains('|') && (name.contains("expire") || name.ends_with("persist")) => {
-                Self::Members
-            }
-            _ => Self::Other,
+            _ => effects.region,
         }
     }
 
@@ -123,15 +59,15 @@ impl Translation {
 
 /// The command that has changed keys.
 pub(super) struct Cause<'a> {
-    pub(super) name: &'static str,
-    pub(super) translation: Translation,
+    pub(super) effects: &'static Effects,
+    pub(super) translation: Region,
     pub(super) db: usize,
     pub(super) args: &'a [&'a [u8]],
     pub(super) random: Random,
 }
 
 /// The effects on one key.
-struct Effects<'a> {
+struct KeyEffects<'a> {
     list: &'a mut SmallVec<[SmallBytes; 1]>,
     scratch: &'a mut Vec<u8>,
     rules: &'a EncodingRules,
@@ -142,27 +78,31 @@ struct Effects<'a> {
 impl<'a> Cause<'a> {
     /// The cause of changes outside of commands.
     pub(super) fn none() -> Self {
-        Self { name: "", translation: Translation::Other, db: 0, args: &[], random: Random::new(0) }
+        Self {
+            effects: &Effects::VALUE,
+            translation: Region::Other,
+            db: 0,
+            args: &[],
+            random: Random::new(0),
+        }
     }
 
     /// The keys that the command writes whatever they hold.
     pub(super) fn unconditional_keys(&self) -> &'a [&'a [u8]] {
         match self.translation {
             _ if is_injected(Bug::UnchangedWriteNotSent) => &[],
-            Translation::Writes(..) | Translation::Bits | Translation::Verbatim(Op::PfAdd) => {
-                &self.args[1..2]
-            }
-            Translation::Delete => &self.args[1..],
+            Region::Writes(..) | Region::Bits | Region::Verbatim(Op::PfAdd) => &self.args[1..2],
+            Region::Delete => &self.args[1..],
             _ => &[],
         }
     }
 
-    /// The members that a command of [`Translation::Ranks`] has taken from any of its keys.
+    /// The members that a command of [`Region::Ranks`] has taken from any of its keys.
     pub(super) fn moved_members<'k>(
         &self,
         keys: impl Iterator<Item = (&'k Touched, Option<&'k Record>)>,
     ) -> Vec<Vec<u8>> {
-        if self.translation != Translation::Ranks {
+        if self.translation != Region::Ranks {
             return Vec::new();
         }
         let size = |value: Option<&Value>| value.map_or(0, Value::member_count);
@@ -186,38 +126,36 @@ impl<'a> Cause<'a> {
     ) {
         let old_expiry_ms = key.expiry_ms.filter(|ms| !is_past(*ms, time_ms));
         let new = new.filter(|record| !is_past(record.expire_at_ms(), time_ms));
-        let out = &mut Effects { list, scratch, rules, expiry_ms: new.map_or(0, Record::expire_at_ms) };
+        let out = &mut KeyEffects { list, scratch, rules, expiry_ms: new.map_or(0, Record::expire_at_ms) };
         let (old, new, args) = (
             key.value.as_ref().filter(|_| old_expiry_ms.is_some()),
             new.map(|record| &record.value),
             self.args,
         );
         let is_described = match (self.translation, old, new) {
-            (Translation::Verbatim(op), _, Some(_)) => out.put(op, &args[2..]),
-            (Translation::Step, ..) => {
+            (Region::Verbatim(op), _, Some(_)) => out.put(op, &args[2..]),
+            (Region::Step, ..) => {
                 let by = args.get(2).and_then(|by| parse_i64(by)).unwrap_or(1);
                 out.put(
                     Op::IncrBy,
-                    &[text(if self.name == "incr" { by } else { by.wrapping_neg() }).as_bytes()],
+                    &[text(if self.effects.change == Change::Increment { by } else { by.wrapping_neg() })
+                        .as_bytes()],
                 )
             }
-            (Translation::Bits, _, new) => out.bits(self.name, args, new),
-            (Translation::Writes(first, step), _, new) => {
-                let removal = [("hdel", Op::HDel), ("srem", Op::SRem), ("zrem", Op::ZRem)]
-                    .into_iter()
-                    .find(|(name, _)| *name == self.name);
-                args[first..].iter().step_by(step).all(|member| match removal {
-                    Some((_, op)) => out.put(op, &[member]),
-                    None => new.is_some_and(|new| out.member(new, member)),
+            (Region::Bits, _, new) => out.bits(self.effects.change, args, new),
+            (Region::Writes(first, step), _, new) => {
+                args[first..].iter().step_by(step).all(|member| match self.effects.change {
+                    Change::RemoveMembers(op) => out.put(op, &[member]),
+                    _ => new.is_some_and(|new| out.member(new, member)),
                 })
             }
-            (Translation::Increments(op, member, by), _, Some(new)) => out.put(
+            (Region::Increments(op, member, by), _, Some(new)) => out.put(
                 op,
                 &[args[member], args[by], text(new.expiry_of(args[member]).unwrap_or(0)).as_bytes()],
             ),
-            (Translation::Members, old, new) => out.members(args.iter().copied(), old, new),
-            (Translation::Ranks, old, new) => out.members(moved.iter().map(Vec::as_slice), old, new),
-            (Translation::Pick, Some(Value::Set(set)), Some(new)) => {
+            (Region::Members, old, new) => out.members(args.iter().copied(), old, new),
+            (Region::Ranks, old, new) => out.members(moved.iter().map(Vec::as_slice), old, new),
+            (Region::Pick, Some(Value::Set(set)), Some(new)) => {
                 let positions =
                     sample(&mut self.random, set.len(), set.len().saturating_sub(new.member_count()));
                 let picked = Vec::from_iter(
@@ -225,24 +163,24 @@ impl<'a> Cause<'a> {
                 );
                 out.members(picked.iter().map(Vec::as_slice), old, Some(new))
             }
-            (Translation::Pick, old, None) => out.members([], old, None),
-            (Translation::List, old, new) => {
+            (Region::Pick, old, None) => out.members([], old, None),
+            (Region::List, old, new) => {
                 let (empty, [old, new]) =
                     (List::new(), [old, new].map(|value| value.and_then(|value| value.as_list().ok())));
                 self.list(out, key.key.as_bytes(), old.unwrap_or(&empty), new.unwrap_or(&empty), is_shared)
             }
-            (Translation::Counter, old, Some(new)) => out.counter(args, old, new),
-            (Translation::Expiry, _, Some(_)) => {
+            (Region::Counter, old, Some(new)) => out.counter(args, old, new),
+            (Region::Expiry, _, Some(_)) => {
                 out.put(Op::Ttl, &[]);
                 return;
             }
-            (Translation::Other, Some(Value::Queue(old)), Some(Value::Queue(new))) if !key.is_replaced => {
+            (Region::Other, Some(Value::Queue(old)), Some(Value::Queue(new))) if !key.is_replaced => {
                 out.put(Op::Queue, &[&new.delta_from(old)])
             }
-            (Translation::Other, Some(Value::Stream(old)), Some(Value::Stream(new))) if !key.is_replaced => {
+            (Region::Other, Some(Value::Stream(old)), Some(Value::Stream(new))) if !key.is_replaced => {
                 out.stream(self, old, new)
             }
-            (Translation::Other, None, Some(Value::Stream(new))) if self.name == "xadd" => {
+            (Region::Other, None, Some(Value::Stream(new))) if self.effects.change == Change::AddEntry => {
                 out.stream(self, &Stream::new(), new)
             }
             _ => false,
@@ -263,10 +201,9 @@ impl<'a> Cause<'a> {
         }
     }
 
-    /// The effects of a command of [`Translation::List`].
-    fn list(&self, out: &mut Effects<'_>, key: &[u8], old: &List, new: &List, is_shared: bool) -> bool {
+    /// The effects of a command of [`Region::List`].
+    fn list(&self, out: &mut KeyEffects<'_>, key: &[u8], old: &List, new: &List, is_shared: bool) -> bool {
         let (args, gone) = (self.args, old.len().saturating_sub(new.len()));
-        let end = |is_front| if is_front { End::Front } else { End::Back };
         let mut remove = |[at_front, at_back]: [Op; 2], end, count: usize| {
             let elements = match end {
                 End::Front => Vec::from_iter(old.range(0, count)),
@@ -275,29 +212,27 @@ impl<'a> Cause<'a> {
             elements.is_empty() || out.put(if end == End::Front { at_front } else { at_back }, &elements)
         };
         let (pops, trims) = ([Op::LPop, Op::RPop], [Op::LTrim, Op::RTrim]);
-        match self.name {
-            "lset" if is_shared => false,
-            "lset" => {
+        match self.effects.change {
+            Change::SetElement if is_shared => false,
+            Change::SetElement => {
                 let index = parse_i64(args[2]).unwrap_or(0).rem_euclid(new.len().max(1) as i64);
                 out.put(Op::LSet, &[text(index).as_bytes(), args[3]])
             }
-            "lrem" => out.put(trims[usize::from(args[2].starts_with(b"-"))], &vec![args[3]; gone]),
-            "ltrim" => {
+            Change::RemoveElements => {
+                out.put(trims[usize::from(args[2].starts_with(b"-"))], &vec![args[3]; gone])
+            }
+            Change::Trim => {
                 let start = parse_i64(args[2]).unwrap_or(0);
                 let front = (if start < 0 { start.saturating_add(old.len() as i64) } else { start })
                     .clamp(0, gone as i64) as usize;
                 remove(trims, End::Front, front) && remove(trims, End::Back, gone - front)
             }
-            "lmove" | "blmove" | "rpoplpush" | "brpoplpush" => {
-                let [from, to] = match self.name.ends_with("move") {
-                    true => [3, 4].map(|at| end(is(args[at], "left"))),
-                    false => [End::Back, End::Front],
-                };
+            _ if let (from, Some(to)) = self.effects.ends.of(args) => {
                 let push = if to == End::Front { Op::LPush } else { Op::RPush };
                 (key != args[1] || remove(pops, from, 1))
                     && (key != args[2] || new.peek(to).is_some_and(|element| out.put(push, &[element])))
             }
-            name => remove(pops, end(name == "lpop" || takes_first(name, args)), gone),
+            _ => remove(pops, self.effects.ends.of(args).0, gone),
         }
     }
 }
@@ -342,7 +277,7 @@ fn member_ops(value: &Value) -> Option<[Op; 2]> {
 }
 
 /// Each method returns false if it cannot describe the change.
-impl Effects<'_> {
+impl KeyEffects<'_> {
     fn put(&mut self, op: Op, args: &[&[u8]]) -> bool {
         self.list.push(encode(self.scratch, op, self.expiry_ms, args));
         true
@@ -391,12 +326,12 @@ impl Effects<'_> {
     }
 
     /// Writes the bits that SETBIT or BITFIELD has written, as they are now.
-    fn bits(&mut self, name: &str, args: &[&[u8]], new: Option<&Value>) -> bool {
+    fn bits(&mut self, change: Change, args: &[&[u8]], new: Option<&Value>) -> bool {
         let Some(Value::String(string)) = new else { return true };
         let mut scratch = [0; I64_TEXT_BYTES_MAX];
         let bytes = string.bytes(&mut scratch);
-        let ranges = match name {
-            "setbit" => Vec::from_iter(parse_i64(args[2]).map(|offset| (offset as u64, 1))),
+        let ranges = match change {
+            Change::SetBit => Vec::from_iter(parse_i64(args[2]).map(|offset| (offset as u64, 1))),
             _ => written_bits(args),
         };
         ranges.into_iter().all(|(offset, bits)| {
@@ -433,7 +368,7 @@ impl Effects<'_> {
 
     fn stream(&mut self, cause: &Cause<'_>, old: &Stream, new: &Stream) -> bool {
         // Even default settings show in XINFO once they are set.
-        if cause.name == "xcfgset" && old.extra().is_none() {
+        if cause.effects.change == Change::ConfigureStream && old.extra().is_none() {
             return false;
         }
         if old.extra().map(|extra| extra.config).unwrap_or_default()
@@ -456,7 +391,7 @@ impl Effects<'_> {
             self.put(Op::XProducer, &[&last_id.to_bytes(), &record.producer, &record.idempotency_id]);
         }
         let Some(gone) = (old.len() + added).checked_sub(new.len()) else { return false };
-        let is_delete = cause.name.contains("del");
+        let is_delete = matches!(cause.effects.change, Change::DeleteEntries | Change::DeletePending);
         let named = cause.args.iter().filter_map(|arg| StreamId::parse(arg, 0).filter(|_| is_delete));
         let mut ids = BTreeSet::from_iter(named.filter(|id| old.contains(*id) && !new.contains(*id)));
         if ids.len() != gone {

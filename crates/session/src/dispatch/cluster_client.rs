@@ -19,7 +19,7 @@ impl State {
         if let Some(moved) = self.redirect(command, args) {
             return Some(self.refuse(&moved));
         }
-        let is_flush = matches!(command.name, "flushall" | "flushdb") && flush_options(args).is_empty();
+        let is_flush = command.is_flush() && flush_options(args).is_empty();
         if !is_flush || !self.node.is_cluster_mode(&self.connection) {
             return None;
         }

@@ -82,7 +82,7 @@ impl State {
         if command.may_block(args)
             || command.keys.is_empty() && !command.is_write()
             // A flush gets its own log entries, so that point-in-time recovery can find and undo it.
-            || matches!(command.name, "flushall" | "flushdb")
+            || command.is_flush()
             || self.may_publish(command, args)
             || c.tracked.borrow().is_some()
         {

@@ -23,7 +23,7 @@ use quorate_inject::{Bug, is_injected};
 use super::permissions::Denied;
 use crate::command::context::check_blocking_size;
 use crate::command::lookup::resolve_at;
-use crate::command::{Categories, Command, Control, Flags, Handler, Nested, Props, is_once};
+use crate::command::{Categories, Change, Command, Control, Flags, Handler, Nested, Props, is_once};
 
 pub use self::{
     applying::HIDES_INTERNAL_SETTING,
@@ -216,7 +216,8 @@ fn check_blocking_read(
     args: &[&[u8]],
     whole: &[&[u8]],
 ) -> Result<(), CommandError> {
-    let may_block = route == Route::Direct && command.name == "xreadgroup" && command.may_block(args);
+    let may_block =
+        route == Route::Direct && command.effects.change == Change::Deliver && command.may_block(args);
     if may_block { check_blocking_size(whole) } else { Ok(()) }
 }
 

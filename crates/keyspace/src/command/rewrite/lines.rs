@@ -6,20 +6,9 @@ use quorate_data::value::Value;
 use super::ExecutedCommand;
 use crate::command::context::WriteCtx;
 use crate::command::reply::Reply;
-use crate::command::{self, Handler, KeyPositions};
+use crate::command::{self, FindKeys, Handler, KeyPositions, Split};
 use crate::state::events::KeyspaceEvent;
 use crate::state::keyspace::Keyspace;
-
-/// The arguments that belong to each key of a command.
-#[derive(Clone, Copy)]
-enum KeyArgs {
-    /// None.
-    Nothing,
-    /// A value after each key, as in MSET.
-    Value,
-    /// One argument per key after all keys, such as the ids of XREADGROUP.
-    Trailing,
-}
 
 impl WriteCtx<'_> {
     /// Executes part of the current command as a single-key write that cannot fail. A handler that uses this must make all its changes this
@@ -47,35 +36,28 @@ impl WriteCtx<'_> {
 impl Keyspace {
     /// Rewrites a cross-shard command as ordinary commands for each shard. Returns false if it has no such form.
     pub(super) fn put_lines(&mut self, done: &ExecutedCommand<'_>) -> bool {
-        let end = |at: usize| match done.args.get(at) {
-            Some(word) if word.eq_ignore_ascii_case(b"left") => End::Front,
-            _ => End::Back,
-        };
         let own = self
             .access_set
             .as_mut()
             .map(|access_set| std::mem::take(&mut access_set.lines))
             .unwrap_or_default();
-        match done.command.name {
+        match done.command.effects.split {
             _ if !own.is_empty() => {
                 for (shard, line) in &own {
                     self.put_line(*shard, done, &line.iter().map(Vec::as_slice).collect::<Vec<_>>());
                 }
             }
-            "lmove" | "blmove" => self.put_move(done, end(3), end(4)),
-            "rpoplpush" | "brpoplpush" => self.put_move(done, End::Back, End::Front),
-            "smove" => {
+            Split::Move if let (from, Some(to)) = done.command.effects.ends.of(done.args) => {
+                self.put_move(done, from, to)
+            }
+            Split::Move => {
                 let (source, destination, member) = (done.args[1], done.args[2], done.args[3]);
                 self.put_line(self.shard_of(source), done, &[b"SREM", source, member]);
                 self.put_line(self.shard_of(destination), done, &[b"SADD", destination, member]);
             }
-            "del" | "unlink" => self.put_parts(done, KeyArgs::Nothing),
-            "mset" => self.put_parts(done, KeyArgs::Value),
-            "xreadgroup" => self.put_parts(done, KeyArgs::Trailing),
-            "blpop" | "brpop" | "bzpopmin" | "bzpopmax" => self.put_pop(done, None),
-            "lmpop" | "zmpop" => self.put_pop(done, Some(1)),
-            "blmpop" | "bzmpop" => self.put_pop(done, Some(2)),
-            _ => return false,
+            split @ (Split::Keys | Split::Pairs | Split::Streams) => self.put_parts(done, split),
+            Split::Pop => self.put_pop(done),
+            Split::Values | Split::AlwaysValues | Split::AllShards(_) => return false,
         }
         true
     }
@@ -93,19 +75,19 @@ impl Keyspace {
     }
 
     /// Sends each shard the same command, restricted to its own keys.
-    fn put_parts(&mut self, done: &ExecutedCommand<'_>, beside: KeyArgs) {
+    fn put_parts(&mut self, done: &ExecutedCommand<'_>, split: Split) {
         let positions = done.command.key_positions(done.args).unwrap_or_default();
         let shards: Vec<usize> = positions.iter().map(|at| self.shard_of(done.args[*at])).collect();
         for shard in 0..=shards.iter().copied().max().unwrap_or(0) {
             if shards.contains(&shard) {
                 let is_there = |number: usize| shards[number] == shard;
-                self.put_line(shard, done, &with_keys(done.args, &positions, beside, is_there));
+                self.put_line(shard, done, &with_keys(done.args, &positions, split, is_there));
             }
         }
     }
 
-    /// Rewrites a multi-key pop for the one key that changed. `number` is the index of `numkeys`, if the command has it.
-    fn put_pop(&mut self, done: &ExecutedCommand<'_>, number: Option<usize>) {
+    /// Rewrites a multi-key pop for the one key that changed.
+    fn put_pop(&mut self, done: &ExecutedCommand<'_>) {
         let positions = done.command.key_positions(done.args).unwrap_or_default();
         let is_changed = |key: &[u8]| {
             done.events
@@ -113,9 +95,9 @@ impl Keyspace {
                 .any(|news| matches!(news, KeyspaceEvent::Changed { key: changed, .. } if **changed == *key))
         };
         let Some(popped) = positions.iter().position(|at| is_changed(done.args[*at])) else { return };
-        let mut line = with_keys(done.args, &positions, KeyArgs::Nothing, |number| number == popped);
-        if let Some(at) = number {
-            line[at] = b"1";
+        let mut line = with_keys(done.args, &positions, Split::Keys, |number| number == popped);
+        if let FindKeys::KeyNum { .. } = done.command.keys[0].find {
+            line[positions[0] - 1] = b"1";
         }
         self.put_line(self.shard_of(done.args[positions[popped]]), done, &line);
     }
@@ -125,16 +107,16 @@ impl Keyspace {
 fn with_keys<'a>(
     args: &[&'a [u8]],
     positions: &KeyPositions,
-    beside: KeyArgs,
+    split: Split,
     is_meant: impl Fn(usize) -> bool,
 ) -> Vec<&'a [u8]> {
     let mut numbers = vec![None; args.len()];
     positions.iter().enumerate().for_each(|(number, at)| numbers[*at] = Some(number));
     let key_of = |at: usize| numbers.get(at).copied().flatten();
-    let number = |at: usize| match beside {
-        KeyArgs::Nothing => key_of(at),
-        KeyArgs::Value => key_of(at).or_else(|| key_of(at.wrapping_sub(1))),
-        KeyArgs::Trailing => key_of(at).or_else(|| key_of(at.wrapping_sub(positions.len()))),
+    let number = |at: usize| match split {
+        Split::Pairs => key_of(at).or_else(|| key_of(at.wrapping_sub(1))),
+        Split::Streams => key_of(at).or_else(|| key_of(at.wrapping_sub(positions.len()))),
+        _ => key_of(at),
     };
     let is_left = |at: usize| number(at).is_none_or(&is_meant);
     args.iter().enumerate().filter(|(at, _)| is_left(*at)).map(|(_, arg)| *arg).collect()

@@ -19,7 +19,7 @@ use quorate_inject::{Bug, is_injected};
 
 use super::idempotent_retries::put_result_step;
 use super::participant::put_step;
-use crate::command::{self, Command, Flags, Handler, Nested, Props};
+use crate::command::{self, Command, Flags, Handler, Nested, Props, Split};
 use crate::state::access_set::{AllKeys, CommandMark};
 use crate::state::cache_leases::DbKey;
 use crate::state::change_capture::Capture;
@@ -110,14 +110,7 @@ impl Keyspace {
             // The wrapped command has its own steps.
             Nested::Once if args.len() > 1 => return,
             Nested::DueJob => return,
-            // These change keys that are not loaded in the workspace.
-            _ if matches!(
-                command.name,
-                "flushall" | "flushdb" | "swapdb" | "script|flush" | "debug|populate" | "\0capture"
-            ) =>
-            {
-                self.needs_all(AllKeys::Locked)
-            }
+            _ if matches!(command.effects.split, Split::AllShards(_)) => self.needs_all(AllKeys::Locked),
             _ => {}
         }
         if matches!(command.handler, Handler::SessionOrWrite(_)) {
@@ -129,9 +122,7 @@ impl Keyspace {
         // LTRIM emits an event even if it changes nothing.
         let has_acted =
             self.effects != begun.effects || self.meta.last_token != begun.token || !news.is_empty();
-        // Other shards may still have scripts that shard 0 has dropped.
-        let is_elsewhere = matches!(command.name, "debug|populate" | "\0capture")
-            || command.name == "script|flush" && args.len() == 2;
+        let is_elsewhere = matches!(command.effects.split, Split::AllShards(always) if always(args));
         let leases = self.meta.leases.changed_since(begun.leases);
         if (has_acted || is_elsewhere || !leases.is_empty())
             && self.access_set.as_mut().is_some_and(|set| set.has_room())
@@ -163,8 +154,7 @@ impl Keyspace {
                     self.put_line(shard, done, done.args);
                 }
             }
-            // `\0evict` itself would skip locked keys.
-            1 if done.command.name == "\0evict" => self.put_values(done),
+            1 if matches!(done.command.effects.split, Split::AlwaysValues) => self.put_values(done),
             1 => touched.iter().for_each(|shard| {
                 self.put_caller(*shard, done);
                 self.put_line(*shard, done, done.args);

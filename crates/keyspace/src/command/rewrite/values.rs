@@ -1,6 +1,7 @@
 //! Rewrites a command as the final values of its keys (`\0put` and `\0gone`), with their keyspace notifications.
 
 use std::collections::BTreeMap;
+use std::sync::LazyLock;
 
 use quorate_data::error::CommandError;
 use quorate_data::number::parse_i64;
@@ -10,6 +11,7 @@ use super::ExecutedCommand;
 use crate::command::context::WriteCtx;
 use crate::command::keys::notify_replaced;
 use crate::command::reply::Reply;
+use crate::command::table;
 use crate::state::contents::{put_whole, take_whole};
 use crate::state::events::{KeyspaceEvent, NotifyFlags};
 use crate::state::keyspace::{Expiry, Keyspace};
@@ -18,30 +20,13 @@ type Outcome = Result<(), CommandError>;
 
 const NO_VALUE: CommandError = CommandError::fixed("ERR these bytes are no value");
 
-/// The notifications of the commands that derive values from others.
-const NOTIFICATIONS: [(&str, NotifyFlags); 21] = [
-    ("append", NotifyFlags::STRING),
-    ("copy_to", NotifyFlags::GENERIC),
-    ("del", NotifyFlags::GENERIC),
-    ("evicted", NotifyFlags::EVICTED),
-    ("expire", NotifyFlags::GENERIC),
-    ("georadiusstore", NotifyFlags::SORTED_SET),
-    ("geosearchstore", NotifyFlags::SORTED_SET),
-    ("new", NotifyFlags::NEW),
-    ("pfadd", NotifyFlags::STRING),
-    ("rename_from", NotifyFlags::GENERIC),
-    ("rename_to", NotifyFlags::GENERIC),
-    ("sdiffstore", NotifyFlags::SET),
-    ("set", NotifyFlags::STRING),
-    ("setbit", NotifyFlags::STRING),
-    ("sinterstore", NotifyFlags::SET),
-    ("sortstore", NotifyFlags::LIST),
-    ("sunionstore", NotifyFlags::SET),
-    ("zdiffstore", NotifyFlags::SORTED_SET),
-    ("zinterstore", NotifyFlags::SORTED_SET),
-    ("zrangestore", NotifyFlags::SORTED_SET),
-    ("zunionstore", NotifyFlags::SORTED_SET),
-];
+/// The notifications that a step may name.
+static NOTIFICATIONS: LazyLock<Vec<(&str, NotifyFlags)>> = LazyLock::new(|| {
+    let common = [("del", NotifyFlags::GENERIC), ("expire", NotifyFlags::GENERIC), ("new", NotifyFlags::NEW)];
+    let commands =
+        table::all().chain(table::all().flat_map(|command| command.subcommands)).chain(table::internal());
+    commands.flat_map(|command| command.effects.events).copied().chain(common).collect()
+});
 
 /// A key that a command changed, and its notifications.
 struct Changed<'a> {

@@ -47,6 +47,7 @@ pub(crate) const fn session(family: Family, name: &'static str, arity: i32, flag
         nested: Nested::None,
         control: Control::None,
         only_reports: None,
+        effects: Effects::VALUE,
         handler: Handler::Session,
     }
 }
@@ -57,8 +58,15 @@ pub(crate) const fn read(of: Family, name: &'static str, arity: i32, flags: Flag
 }
 
 /// See [`Handler::Write`].
-pub(crate) const fn write(of: Family, name: &'static str, arity: i32, flags: Flags, run: WriteFn) -> Command {
-    Command { handler: Handler::Write(run), ..session(of, name, arity, flags) }
+pub(crate) const fn write(
+    of: Family,
+    name: &'static str,
+    arity: i32,
+    flags: Flags,
+    effects: Effects,
+    run: WriteFn,
+) -> Command {
+    Command { handler: Handler::Write(run), effects, ..session(of, name, arity, flags) }
 }
 
 /// See [`Handler::Connection`].
@@ -93,14 +101,14 @@ impl Command {
     }
 
     /// Turns a read into [`Handler::ReadOrBlock`].
-    pub(crate) const fn or_block(self, wait: WriteFn) -> Self {
+    pub(crate) const fn or_block(self, effects: Effects, wait: WriteFn) -> Self {
         let Handler::Read(read) = self.handler else { panic!("the command is not a read") };
-        Self { handler: Handler::ReadOrBlock { read, wait }, ..self }
+        Self { handler: Handler::ReadOrBlock { read, wait }, effects, ..self }
     }
 
     /// Turns a command of the session into [`Handler::SessionOrWrite`].
-    pub(crate) const fn or_write(self, run: WriteFn) -> Self {
-        Self { handler: Handler::SessionOrWrite(run), ..self }
+    pub(crate) const fn or_write(self, effects: Effects, run: WriteFn) -> Self {
+        Self { handler: Handler::SessionOrWrite(run), effects, ..self }
     }
 }
 
@@ -113,6 +121,7 @@ macro_rules! setters {
         )*}
     };
 }
+pub(super) use setters;
 
 setters! {
     Command;

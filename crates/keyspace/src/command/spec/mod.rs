@@ -1,6 +1,7 @@
 //! [`Command`]: the record that describes a command. A feature asks the record, never the name.
 
 mod docs;
+mod effects;
 pub(super) mod family;
 mod flags;
 mod keys;
@@ -10,6 +11,7 @@ pub(super) mod variable_flags;
 use quorate_data::error::CommandError;
 use quorate_data::level::{Behaviour, NEWEST, behaviour};
 
+pub(crate) use self::effects::*;
 pub use self::{docs::*, flags::*, keys::*, props::*};
 use super::context::{ReadCtx, WriteCtx};
 use super::reply::Reply;
@@ -108,6 +110,8 @@ pub struct Command {
     pub control: Control,
     /// For an audited command: whether the arguments only ask for a report. Monitoring tools repeat those, so the audit log omits them.
     pub only_reports: Option<ArgsPredicate>,
+    /// How its changes of keys are translated.
+    pub(crate) effects: Effects,
     /// What executes it.
     pub handler: Handler,
 }
@@ -118,6 +122,12 @@ impl Command {
     #[must_use]
     pub fn has(&self, props: Props) -> bool {
         self.props.intersects(props)
+    }
+
+    /// Whether it deletes all keys of a database.
+    #[must_use]
+    pub fn is_flush(&self) -> bool {
+        matches!(self.effects.change, Change::FlushDb | Change::FlushAll)
     }
 
     /// Whether it runs a script or a function.

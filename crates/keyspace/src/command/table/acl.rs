@@ -24,7 +24,7 @@ static ACL_SUBCOMMANDS: &[Command] = &[
         .summary("Lists the categories of commands, or the commands of one.")
         .arguments(&[arg("category", "string").optional()])
         .note("Commands are listed in the order of the command table."),
-    write(ACL, "acl|deluser", -3, ADMIN, acl::deluser)
+    write(ACL, "acl|deluser", -3, ADMIN, Effects::SERVER_STATE, acl::deluser)
         .props(props!(PRIMARY_REGION AUDITED))
         .since("6.0.0")
         .complexity("O(N) in the number of users")
@@ -71,7 +71,7 @@ static ACL_SUBCOMMANDS: &[Command] = &[
         .complexity("O(N) in the number of users")
         .summary("Fails: users are in the log, not in a file.")
         .note(NO_ACL_FILE),
-    write(ACL, "acl|setuser", -3, ADMIN, acl::setuser)
+    write(ACL, "acl|setuser", -3, ADMIN, Effects::SERVER_STATE, acl::setuser)
         .props(props!(PRIMARY_REGION AUDITED))
         .secrets(Secrets::AclRules)
         .since("6.0.0")

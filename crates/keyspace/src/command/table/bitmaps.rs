@@ -6,6 +6,11 @@ use crate::command::spec::variable_flags;
 
 const BITMAP: Family = Family::new(Group::Bitmap, categories!(BITMAP), props!(OWN_KEYS_ONLY));
 
+const SET_BITS: Effects = Effects::verbatim(Region::Bits).change(Change::Patch);
+const SET_BIT: Effects =
+    SET_BITS.change(Change::SetBit).members(2, 2, 0).events(&[("setbit", NotifyFlags::STRING)]);
+const COMBINE: Effects = Effects::derived(&[("set", NotifyFlags::STRING)]).change(Change::Bitwise);
+
 pub(super) static COMMANDS: &[Command] = &[
     read(BITMAP, "bitcount", -2, flags!(READONLY), bitmaps::bitcount)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
@@ -17,7 +22,7 @@ pub(super) static COMMANDS: &[Command] = &[
             key("key", 0),
             block("range", &[arg("start", "integer"), arg("end", "integer"), UNIT]).optional(),
         ]),
-    write(BITMAP, "bitfield", -2, flags!(WRITE DENYOOM), bitmaps::bitfield)
+    write(BITMAP, "bitfield", -2, flags!(WRITE DENYOOM), SET_BITS, bitmaps::bitfield)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE VARIABLE_FLAGS))])
         .props(props!(STORES_MUCH))
         .key_flags_by(variable_flags::bitfield)
@@ -70,7 +75,7 @@ pub(super) static COMMANDS: &[Command] = &[
                 ..block("get-block", &[ENCODING, OFFSET]).after("GET")
             },
         ]),
-    write(BITMAP, "bitop", -4, flags!(WRITE DENYOOM), bitmaps::bitop)
+    write(BITMAP, "bitop", -4, flags!(WRITE DENYOOM), COMBINE, bitmaps::bitop)
         .keys(&[range(2, 0, 1, key_flags!(OW UPDATE)), range(3, -1, 1, key_flags!(RO ACCESS))])
         .props(props!(HEAVY STORES_MUCH READS_DATA))
         .since("2.6.0")
@@ -115,7 +120,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("2.2.0")
         .summary("Returns a bit of a string.")
         .arguments(&[key("key", 0), OFFSET]),
-    write(BITMAP, "setbit", 4, flags!(WRITE DENYOOM), bitmaps::setbit)
+    write(BITMAP, "setbit", 4, flags!(WRITE DENYOOM), SET_BIT, bitmaps::setbit)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .props(props!(STORES_MUCH))
         .since("2.2.0")

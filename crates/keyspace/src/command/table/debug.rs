@@ -5,6 +5,8 @@ use crate::command::debug;
 
 const DEBUG: Family = Family::new(Group::Server, categories!(), props!(DEBUG));
 
+const POPULATE: Effects = Effects::VALUE.split(Split::AllShards(|_| true));
+
 const FLAGS: Flags = flags!(ADMIN NOSCRIPT LOADING STALE);
 
 const SWITCH: &[Argument] = &[one_of("switch", &[token("off", "0"), token("on", "1")])];
@@ -66,7 +68,7 @@ static DEBUG_SUBCOMMANDS: &[Command] = &[
         .props(props!(ALL_KEYS))
         .summary("Stops or resumes what this node does for its clients once a second.")
         .arguments(SWITCH),
-    write(DEBUG, "debug|populate", -3, FLAGS, debug::populate)
+    write(DEBUG, "debug|populate", -3, FLAGS, POPULATE, debug::populate)
         .props(props!(ALL_KEYS CREATES_ANY_KEY))
         .complexity("O(N) in the number of keys")
         .summary("Creates keys.")
@@ -108,19 +110,26 @@ static DEBUG_SUBCOMMANDS: &[Command] = &[
         .props(props!(ALL_KEYS))
         .summary("Tells the lengths of a key and its string.")
         .arguments(KEY),
-    write(DEBUG, "debug|set-active-expire", 3, FLAGS, debug::set_active_expire)
+    write(DEBUG, "debug|set-active-expire", 3, FLAGS, Effects::VALUE, debug::set_active_expire)
         .props(props!(ALL_KEYS))
         .summary("Lets keys past their deadline be freed on their own, or only after they are looked up.")
         .arguments(SWITCH),
-    write(DEBUG, "debug|set-disable-deny-scripts", 3, FLAGS, debug::set_disable_deny_scripts)
+    write(DEBUG, "debug|set-disable-deny-scripts", 3, FLAGS, Effects::VALUE, debug::set_disable_deny_scripts)
         .props(props!(ALL_KEYS))
         .summary("Lets scripts call DEBUG.")
         .arguments(SWITCH),
-    write(DEBUG, "debug|set-skip-checksum-validation", 3, FLAGS, debug::set_skip_checksum_validation)
-        .props(props!(ALL_KEYS))
-        .summary("Lets RESTORE take payloads whose checksum is wrong.")
-        .arguments(SWITCH),
-    write(DEBUG, "debug|sleep", 3, FLAGS, debug::sleep)
+    write(
+        DEBUG,
+        "debug|set-skip-checksum-validation",
+        3,
+        FLAGS,
+        Effects::VALUE,
+        debug::set_skip_checksum_validation,
+    )
+    .props(props!(ALL_KEYS))
+    .summary("Lets RESTORE take payloads whose checksum is wrong.")
+    .arguments(SWITCH),
+    write(DEBUG, "debug|sleep", 3, FLAGS, Effects::VALUE, debug::sleep)
         .props(props!(ANY_SHARD))
         .summary("Lets every replica stand still.")
         .arguments(&[arg("seconds", "double")]),

@@ -5,6 +5,9 @@ use crate::command::geo;
 
 const GEO: Family = Family::new(Group::Geo, categories!(GEO), props!(OWN_KEYS_ONLY));
 
+const RADIUS: Effects = Effects::store(&[("georadiusstore", NotifyFlags::SORTED_SET)]);
+const SEARCH: Effects = Effects::store(&[("geosearchstore", NotifyFlags::SORTED_SET)]);
+
 const UNIT: Argument =
     one_of("unit", &[token("m", "M"), token("km", "KM"), token("ft", "FT"), token("mi", "MI")]);
 const ORDER: Argument = one_of("order", &[token("asc", "ASC"), token("desc", "DESC")]).optional();
@@ -47,7 +50,7 @@ const fn stored_after<const OPTIONS: usize, const DISTANCES: bool>(word: &'stati
 }
 
 pub(super) static COMMANDS: &[Command] = &[
-    write(GEO, "geoadd", -5, flags!(WRITE DENYOOM), geo::geoadd)
+    write(GEO, "geoadd", -5, flags!(WRITE DENYOOM), Effects::MEMBERS.lost(Repeat::Verbatim), geo::geoadd)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("3.2.0")
         .complexity("O(log(N)) for each member")
@@ -81,7 +84,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(log(N)) for each member asked for")
         .summary("Returns the coordinates of places.")
         .arguments(&[key("key", 0), arg("member", "string").optional().multiple()]),
-    write(GEO, "georadius", -6, flags!(WRITE DENYOOM MOVABLEKEYS), geo::georadius)
+    write(GEO, "georadius", -6, flags!(WRITE DENYOOM MOVABLEKEYS), RADIUS, geo::georadius)
         .keys(&[
             range(1, 0, 1, key_flags!(RO ACCESS)),
             stored_after::<6, false>("STORE"),
@@ -121,7 +124,7 @@ pub(super) static COMMANDS: &[Command] = &[
             COUNT,
             ORDER,
         ]),
-    write(GEO, "georadiusbymember", -5, flags!(WRITE DENYOOM MOVABLEKEYS), geo::georadiusbymember)
+    write(GEO, "georadiusbymember", -5, flags!(WRITE DENYOOM MOVABLEKEYS), RADIUS, geo::georadiusbymember)
         .keys(&[
             range(1, 0, 1, key_flags!(RO ACCESS)),
             stored_after::<5, false>("STORE"),
@@ -175,7 +178,7 @@ pub(super) static COMMANDS: &[Command] = &[
             token("withhash", "WITHHASH").optional(),
         ])
         .note("The last digit of a distance may differ from Redis."),
-    write(GEO, "geosearchstore", -8, flags!(WRITE DENYOOM), geo::geosearchstore)
+    write(GEO, "geosearchstore", -8, flags!(WRITE DENYOOM), SEARCH, geo::geosearchstore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, 0, 1, key_flags!(RO ACCESS))])
         .props(props!(HEAVY STORES_MUCH READS_DATA))
         .since("6.2.0")

@@ -5,8 +5,14 @@ use crate::command::hashes;
 
 const HASH: Family = Family::new(Group::Hash, categories!(HASH), props!(OWN_KEYS_ONLY));
 
+const SET: Effects = Effects::verbatim(Region::Writes(2, 2)).change(Change::SetFields).members(2, 2, 0);
+const SET_NEW: Effects = SET.region(Region::Members).change(Change::SetFieldIfMissing);
+const INCR: Effects = SET.region(Region::Increments(Op::HIncrBy, 2, 3)).change(Change::IncrementField);
+const INCR_FLOAT: Effects =
+    SET.psync(Psync::Members).region(Region::Increments(Op::HIncrByFloat, 2, 3)).change(Change::Accumulate);
+
 pub(super) static COMMANDS: &[Command] = &[
-    write(HASH, "hdel", -3, flags!(WRITE FAST), hashes::hdel)
+    write(HASH, "hdel", -3, flags!(WRITE FAST), Effects::removal(Op::HDel), hashes::hdel)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .since("2.0.0")
         .complexity("O(N) in the number of fields named")
@@ -30,12 +36,12 @@ pub(super) static COMMANDS: &[Command] = &[
         .tips(&["nondeterministic_output_order"])
         .arguments(&[key("key", 0)])
         .note("The order of a large hash depends only on its contents, and is the same on every node."),
-    write(HASH, "hincrby", 4, flags!(WRITE DENYOOM FAST), hashes::hincrby)
+    write(HASH, "hincrby", 4, flags!(WRITE DENYOOM FAST), INCR, hashes::hincrby)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .since("2.0.0")
         .summary("Adds to the integer in a field of a hash.")
         .arguments(&[key("key", 0), arg("field", "string"), arg("increment", "integer")]),
-    write(HASH, "hincrbyfloat", 4, flags!(WRITE DENYOOM FAST), hashes::hincrbyfloat)
+    write(HASH, "hincrbyfloat", 4, flags!(WRITE DENYOOM FAST), INCR_FLOAT, hashes::hincrbyfloat)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .since("2.6.0")
         .summary("Adds to the floating point number in a field of a hash.")
@@ -58,7 +64,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(N) in the number of fields named")
         .summary("Returns the values of several fields of a hash.")
         .arguments(&[key("key", 0), arg("field", "string").multiple()]),
-    write(HASH, "hmset", -4, flags!(WRITE DENYOOM FAST), hashes::hmset)
+    write(HASH, "hmset", -4, flags!(WRITE DENYOOM FAST), SET, hashes::hmset)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("2.0.0")
         .complexity("O(N) in the number of fields set")
@@ -93,13 +99,13 @@ pub(super) static COMMANDS: &[Command] = &[
             "A large hash is scanned in the order of a keyed hash, which is the same on every node. A \
              cursor remains valid on another node and after a failover.",
         ),
-    write(HASH, "hset", -4, flags!(WRITE DENYOOM FAST), hashes::hset)
+    write(HASH, "hset", -4, flags!(WRITE DENYOOM FAST), SET, hashes::hset)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("2.0.0")
         .complexity("O(N) in the number of fields set")
         .summary("Sets fields of a hash to values.")
         .arguments(&[key("key", 0), FIELDS_AND_VALUES]),
-    write(HASH, "hsetnx", 4, flags!(WRITE DENYOOM FAST), hashes::hsetnx)
+    write(HASH, "hsetnx", 4, flags!(WRITE DENYOOM FAST), SET_NEW, hashes::hsetnx)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
         .since("2.0.0")
         .summary("Sets a field of a hash unless it is there already.")

@@ -5,8 +5,11 @@ use crate::command::hyperloglog;
 
 const HYPERLOGLOG: Family = Family::new(Group::Hyperloglog, categories!(HYPERLOGLOG), props!(OWN_KEYS_ONLY));
 
+const ADD: Effects = Effects::verbatim(Region::Verbatim(Op::PfAdd)).change(Change::Accumulate);
+const MERGE: Effects = Effects::derived(&[("pfadd", NotifyFlags::STRING)]).change(Change::Union);
+
 pub(super) static COMMANDS: &[Command] = &[
-    write(HYPERLOGLOG, "pfadd", -2, flags!(WRITE DENYOOM FAST), hyperloglog::pfadd)
+    write(HYPERLOGLOG, "pfadd", -2, flags!(WRITE DENYOOM FAST), ADD, hyperloglog::pfadd)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
         .since("2.8.9")
         .complexity("O(N) in the number of elements named")
@@ -20,12 +23,12 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Estimates how many different elements are in one or in any of several HyperLogLogs.")
         .arguments(&[key("key", 0).multiple()])
         .note("A pure read: it does not cache its estimate in the value."),
-    write(HYPERLOGLOG, "pfdebug", 3, flags!(WRITE DENYOOM ADMIN), hyperloglog::pfdebug)
+    write(HYPERLOGLOG, "pfdebug", 3, flags!(WRITE DENYOOM ADMIN), Effects::VALUE, hyperloglog::pfdebug)
         .keys(&[range(2, 0, 1, key_flags!(RW ACCESS))])
         .since("2.8.9")
         .summary("Shows the inside of a HyperLogLog.")
         .arguments(&[arg("subcommand", "string"), key("key", 0)]),
-    write(HYPERLOGLOG, "pfmerge", -2, flags!(WRITE DENYOOM), hyperloglog::pfmerge)
+    write(HYPERLOGLOG, "pfmerge", -2, flags!(WRITE DENYOOM), MERGE, hyperloglog::pfmerge)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS INSERT)), range(2, -1, 1, key_flags!(RO ACCESS))])
         .props(props!(HEAVY READS_DATA))
         .since("2.8.9")

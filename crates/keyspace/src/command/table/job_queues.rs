@@ -5,10 +5,14 @@ use crate::command::{blocking, job_queues};
 
 const QUEUE: Family = Family::new(Group::Generic, categories!(KEYSPACE QUEUE), props!(NEEDS_HOME));
 
+const ADD: Effects = Effects::VALUE.change(Change::AddJob);
+const ADD_SAGA: Effects = Effects::VALUE.change(Change::AddSaga);
+const FINISH: Effects = Effects::VALUE.change(Change::FinishJobs);
+
 const OWN_QUEUES: &str = "Quorate extension: see [job queues](../guides/job-queues.md).";
 
 pub(super) static COMMANDS: &[Command] = &[
-    write(QUEUE, "qadd", -3, flags!(WRITE DENYOOM FAST), job_queues::qadd)
+    write(QUEUE, "qadd", -3, flags!(WRITE DENYOOM FAST), ADD, job_queues::qadd)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
         .props(props!(NEEDS_USER STARTS_JOBS))
@@ -40,7 +44,7 @@ pub(super) static COMMANDS: &[Command] = &[
             .optional(),
         ])
         .note(OWN_QUEUES),
-    write(QUEUE, "qsaga", -5, flags!(WRITE DENYOOM FAST), job_queues::qsaga)
+    write(QUEUE, "qsaga", -5, flags!(WRITE DENYOOM FAST), ADD_SAGA, job_queues::qsaga)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
         .props(props!(NEEDS_USER STARTS_JOBS))
@@ -72,7 +76,7 @@ pub(super) static COMMANDS: &[Command] = &[
             .multiple(),
         ])
         .note(OWN_QUEUES),
-    write(QUEUE, "qpop", -3, flags!(WRITE BLOCKING), job_queues::qpop)
+    write(QUEUE, "qpop", -3, flags!(WRITE BLOCKING), Effects::VALUE, job_queues::qpop)
         .level(6)
         .blocks(blocking::has_block_option)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
@@ -88,7 +92,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("patience", "integer").after("BLOCK").optional(),
         ])
         .note(OWN_QUEUES),
-    write(QUEUE, "qack", 3, flags!(WRITE FAST), job_queues::qack)
+    write(QUEUE, "qack", 3, flags!(WRITE FAST), FINISH, job_queues::qack)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .props(props!(CHECKS_TOKEN))
@@ -97,7 +101,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Ends a job that is done.")
         .arguments(&[key("key", 0), arg("token", "integer")])
         .note(OWN_QUEUES),
-    write(QUEUE, "qcomplete", 4, flags!(WRITE DENYOOM FAST), job_queues::qcomplete)
+    write(QUEUE, "qcomplete", 4, flags!(WRITE DENYOOM FAST), FINISH, job_queues::qcomplete)
         .level(7)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(CHECKS_TOKEN))
@@ -107,7 +111,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Completes a claimed job and stores its result.")
         .arguments(&[key("key", 0), arg("token", "integer"), arg("result", "string")])
         .note(OWN_QUEUES),
-    write(QUEUE, "qmack", -3, flags!(WRITE), job_queues::qmack)
+    write(QUEUE, "qmack", -3, flags!(WRITE), FINISH, job_queues::qmack)
         .level(7)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .since("9.0.0")
@@ -115,7 +119,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Completes several claimed jobs.")
         .arguments(&[key("key", 0), arg("token", "integer").multiple()])
         .note(OWN_QUEUES),
-    write(QUEUE, "qmcomplete", -4, flags!(WRITE DENYOOM), job_queues::qmcomplete)
+    write(QUEUE, "qmcomplete", -4, flags!(WRITE DENYOOM), FINISH, job_queues::qmcomplete)
         .level(7)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("9.0.0")
@@ -126,7 +130,7 @@ pub(super) static COMMANDS: &[Command] = &[
             block("job", &[arg("token", "integer"), arg("result", "string")]).multiple(),
         ])
         .note(OWN_QUEUES),
-    write(QUEUE, "qprogress", 4, flags!(WRITE DENYOOM FAST), job_queues::qprogress)
+    write(QUEUE, "qprogress", 4, flags!(WRITE DENYOOM FAST), Effects::VALUE, job_queues::qprogress)
         .level(7)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(CHECKS_TOKEN))
@@ -135,7 +139,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Stores the progress of a claimed job.")
         .arguments(&[key("key", 0), arg("token", "integer"), arg("progress", "string")])
         .note(OWN_QUEUES),
-    write(QUEUE, "qjob", -4, flags!(WRITE), job_queues::qjob)
+    write(QUEUE, "qjob", -4, flags!(WRITE), Effects::VALUE, job_queues::qjob)
         .level(6)
         .keys(&[range(2, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(NEEDS_OWNER STARTS_JOBS))
@@ -156,7 +160,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("id", "string").multiple(),
         ])
         .note(OWN_QUEUES),
-    write(QUEUE, "qset", -4, flags!(WRITE DENYOOM FAST), job_queues::qset)
+    write(QUEUE, "qset", -4, flags!(WRITE DENYOOM FAST), Effects::VALUE, job_queues::qset)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("9.0.0")

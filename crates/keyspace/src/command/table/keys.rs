@@ -6,6 +6,14 @@ use crate::command::{blocking, databases, dump, keys, locks, migrate, node_queri
 const GENERIC: Family = Family::new(Group::Generic, categories!(KEYSPACE), props!());
 const SERVER: Family = Family::new(Group::Server, categories!(), props!());
 
+const DELETE: Effects = Effects::VALUE.region(Region::Delete).split(Split::Keys);
+const EXPIRE: Effects = Effects::EXPIRY.options(Options::From(3));
+const COPY: Effects =
+    Effects::derived(&[("copy_to", NotifyFlags::GENERIC)]).change(Change::Create).options(Options::From(3));
+const RENAME: Effects = Effects::new(Psync::Verbatim, Region::Other, Repeat::Rename)
+    .events(&[("rename_from", NotifyFlags::GENERIC), ("rename_to", NotifyFlags::GENERIC)]);
+const RESTORE: Effects = Effects::VALUE.change(Change::Restore).options(Options::From(4));
+
 const OWN_LOCKS: &str = "Quorate extension: see [distributed locks](../guides/distributed-locks.md).";
 
 /// The single key, or the keys after `KEYS`.
@@ -55,7 +63,7 @@ const RESTORE_ARGUMENTS: &[Argument] = &[
 ];
 
 pub(super) static COMMANDS: &[Command] = &[
-    write(GENERIC, "lock", -3, flags!(WRITE DENYOOM BLOCKING), locks::lock)
+    write(GENERIC, "lock", -3, flags!(WRITE DENYOOM BLOCKING), Effects::VALUE, locks::lock)
         .level(6)
         .blocks(blocking::has_block_option)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS INSERT))])
@@ -72,7 +80,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("patience", "integer").after("BLOCK").optional(),
         ])
         .note(OWN_LOCKS),
-    write(GENERIC, "extend", 4, flags!(WRITE FAST), locks::extend)
+    write(GENERIC, "extend", 4, flags!(WRITE FAST), Effects::VALUE, locks::extend)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .categories(categories!(KEYSPACE LOCK QUEUE))
@@ -83,7 +91,7 @@ pub(super) static COMMANDS: &[Command] = &[
         )
         .arguments(&[key("key", 0), arg("token", "integer"), arg("milliseconds", "integer")])
         .note(OWN_LOCKS),
-    write(GENERIC, "release", -3, flags!(WRITE FAST), locks::release)
+    write(GENERIC, "release", -3, flags!(WRITE FAST), Effects::VALUE, locks::release)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RM ACCESS DELETE))])
         .categories(categories!(KEYSPACE LOCK QUEUE))
@@ -99,7 +107,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("reason", "string").after("REASON").optional(),
         ])
         .note(OWN_LOCKS),
-    write(GENERIC, "copy", -3, flags!(WRITE DENYOOM), keys::copy)
+    write(GENERIC, "copy", -3, flags!(WRITE DENYOOM), COPY, keys::copy)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS)), range(2, 0, 1, key_flags!(OW UPDATE))])
         .props(props!(HEAVY STORES_MUCH COPIES_KEY READS_DATA))
         .since("6.2.0")
@@ -110,7 +118,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("destination-db", "integer").after("DB").optional(),
             token("replace", "REPLACE").optional(),
         ]),
-    write(GENERIC, "del", -2, flags!(WRITE), keys::del)
+    write(GENERIC, "del", -2, flags!(WRITE), DELETE, keys::del)
         .keys(&[range(1, -1, 1, key_flags!(RM DELETE))])
         .props(props!(OWN_KEYS_ONLY))
         .complexity("O(N) in the number of keys")
@@ -131,7 +139,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Counts which of the keys exist.")
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
         .arguments(&[key("key", 0).multiple()]),
-    write(GENERIC, "expire", -3, flags!(WRITE FAST), keys::expire)
+    write(GENERIC, "expire", -3, flags!(WRITE FAST), EXPIRE, keys::expire)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(OWN_KEYS_ONLY))
         .summary("Lets a key expire in so many seconds.")
@@ -144,7 +152,7 @@ pub(super) static COMMANDS: &[Command] = &[
             )
             .optional(),
         ]),
-    write(GENERIC, "expireat", -3, flags!(WRITE FAST), keys::expireat)
+    write(GENERIC, "expireat", -3, flags!(WRITE FAST), EXPIRE, keys::expireat)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(OWN_KEYS_ONLY))
         .since("1.2.0")
@@ -190,7 +198,7 @@ pub(super) static COMMANDS: &[Command] = &[
              the source, and the command sends the key again (with REPLACE) or reports it. Not allowed in \
              MULTI or scripts.",
         ),
-    write(GENERIC, "move", 3, flags!(WRITE FAST), keys::move_key)
+    write(GENERIC, "move", 3, flags!(WRITE FAST), RENAME.change(Change::Create), keys::move_key)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .props(props!(STORES_MUCH))
         .summary("Moves a key to another database.")
@@ -199,13 +207,13 @@ pub(super) static COMMANDS: &[Command] = &[
         .categories(categories!())
         .since("2.2.3")
         .summary("Container for what is known of a value beside its contents."),
-    write(GENERIC, "persist", 2, flags!(WRITE FAST), keys::persist)
+    write(GENERIC, "persist", 2, flags!(WRITE FAST), Effects::EXPIRY, keys::persist)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(OWN_KEYS_ONLY))
         .since("2.2.0")
         .summary("Takes the expiry off a key.")
         .arguments(&[key("key", 0)]),
-    write(GENERIC, "pexpire", -3, flags!(WRITE FAST), keys::pexpire)
+    write(GENERIC, "pexpire", -3, flags!(WRITE FAST), EXPIRE, keys::pexpire)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(OWN_KEYS_ONLY))
         .since("2.6.0")
@@ -219,7 +227,7 @@ pub(super) static COMMANDS: &[Command] = &[
             )
             .optional(),
         ]),
-    write(GENERIC, "pexpireat", -3, flags!(WRITE FAST), keys::pexpireat)
+    write(GENERIC, "pexpireat", -3, flags!(WRITE FAST), EXPIRE, keys::pexpireat)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(OWN_KEYS_ONLY))
         .since("2.6.0")
@@ -251,17 +259,17 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Names some key, each equally likely.")
         .tips(&["request_policy:all_shards", "nondeterministic_output"])
         .note("Never returns an expired key."),
-    write(GENERIC, "rename", 3, flags!(WRITE), keys::rename)
+    write(GENERIC, "rename", 3, flags!(WRITE), RENAME, keys::rename)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(OW UPDATE))])
         .props(props!(OWN_KEYS_ONLY STORES_MUCH COPIES_KEY))
         .summary("Gives a key another name, replacing what has it.")
         .arguments(&[key("key", 0), key("newkey", 1)]),
-    write(GENERIC, "renamenx", 3, flags!(WRITE FAST), keys::renamenx)
+    write(GENERIC, "renamenx", 3, flags!(WRITE FAST), RENAME.change(Change::Create), keys::renamenx)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(OW INSERT))])
         .props(props!(OWN_KEYS_ONLY STORES_MUCH COPIES_KEY))
         .summary("Gives a key another name if nothing has it.")
         .arguments(&[key("key", 0), key("newkey", 1)]),
-    write(GENERIC, "restore", -4, flags!(WRITE DENYOOM), dump::restore)
+    write(GENERIC, "restore", -4, flags!(WRITE DENYOOM), RESTORE, dump::restore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])
         .categories(categories!(KEYSPACE DANGEROUS))
         .props(props!(STORES_MUCH STARTS_JOBS))
@@ -273,7 +281,7 @@ pub(super) static COMMANDS: &[Command] = &[
             "Each node records IDLETIME and FREQ by its own clock. Module values and zipmaps (before Redis \
              2.6) are rejected.",
         ),
-    write(SERVER, "restore-asking", -4, flags!(WRITE DENYOOM ASKING), dump::restore)
+    write(SERVER, "restore-asking", -4, flags!(WRITE DENYOOM ASKING), RESTORE, dump::restore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])
         .categories(categories!(KEYSPACE DANGEROUS))
         .since("3.0.0")
@@ -322,7 +330,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .props(props!(OWN_KEYS_ONLY))
         .summary("Names the type of a key's value.")
         .arguments(&[key("key", 0)]),
-    write(GENERIC, "unlink", -2, flags!(WRITE FAST), keys::del)
+    write(GENERIC, "unlink", -2, flags!(WRITE FAST), DELETE, keys::del)
         .keys(&[range(1, -1, 1, key_flags!(RM DELETE))])
         .props(props!(OWN_KEYS_ONLY))
         .since("4.0.0")

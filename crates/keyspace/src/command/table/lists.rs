@@ -5,6 +5,19 @@ use crate::command::lists;
 
 const LIST: Family = Family::new(Group::List, categories!(LIST), props!(OWN_KEYS_ONLY));
 
+const EDIT: Effects = Effects::verbatim(Region::List);
+const REMOVE: Effects = EDIT.change(Change::RemoveElements).members(2, 2, 1);
+const INSERT: Effects = Effects::verbatim(Region::Verbatim(Op::LInsert)).change(Change::Accumulate);
+const PUSH_FRONT: Effects = Effects::verbatim(Region::Verbatim(Op::LPush)).change(Change::Push);
+const PUSH_BACK: Effects = PUSH_FRONT.region(Region::Verbatim(Op::RPush));
+const POP: Effects = EDIT.lost(Repeat::Elements);
+const POP_ANY: Effects = POP.psync(Psync::Pop).split(Split::Pop);
+const POP_MANY: Effects = POP_ANY.ends(Ends::Keyword);
+const MOVE: Effects = POP.ends(Ends::Arguments).split(Split::Move);
+const ROTATE: Effects = MOVE.ends(Ends::BackToFront);
+const BLOCKING_MOVE: Effects = MOVE.psync(Psync::NonBlocking("LMOVE"));
+const BLOCKING_ROTATE: Effects = ROTATE.psync(Psync::NonBlocking("RPOPLPUSH"));
+
 /// One of the two ends of a list.
 const fn end(name: &'static str) -> Argument {
     const ENDS: &[Argument] = &[token("left", "LEFT"), token("right", "RIGHT")];
@@ -18,7 +31,7 @@ const fn numbered(position: usize) -> KeySpec {
 }
 
 pub(super) static COMMANDS: &[Command] = &[
-    write(LIST, "blmove", 6, flags!(WRITE DENYOOM BLOCKING), lists::blmove)
+    write(LIST, "blmove", 6, flags!(WRITE DENYOOM BLOCKING), BLOCKING_MOVE, lists::blmove)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))])
         .props(props!(KEEPS_DATA))
         .since("6.2.0")
@@ -30,7 +43,7 @@ pub(super) static COMMANDS: &[Command] = &[
             end("whereto"),
             arg("timeout", "double"),
         ]),
-    write(LIST, "blmpop", -5, flags!(WRITE BLOCKING MOVABLEKEYS), lists::blmpop)
+    write(LIST, "blmpop", -5, flags!(WRITE BLOCKING MOVABLEKEYS), POP_MANY, lists::blmpop)
         .keys(&[numbered(2)])
         .since("7.0.0")
         .complexity("O(N+M) where N is the number of keys given and M the number of elements returned")
@@ -42,7 +55,7 @@ pub(super) static COMMANDS: &[Command] = &[
             end("where"),
             arg("count", "integer").after("COUNT").optional(),
         ]),
-    write(LIST, "blpop", -3, flags!(WRITE BLOCKING), lists::blpop)
+    write(LIST, "blpop", -3, flags!(WRITE BLOCKING), POP_ANY.ends(Ends::Front), lists::blpop)
         .keys(&[range(1, -2, 1, key_flags!(RW ACCESS DELETE))])
         .since("2.0.0")
         .complexity("O(N) in the number of keys given")
@@ -53,7 +66,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .note(
             "Blocked clients are part of the replicated state, so they stay blocked across a leader change.",
         ),
-    write(LIST, "brpop", -3, flags!(WRITE BLOCKING), lists::brpop)
+    write(LIST, "brpop", -3, flags!(WRITE BLOCKING), POP_ANY.ends(Ends::Back), lists::brpop)
         .keys(&[range(1, -2, 1, key_flags!(RW ACCESS DELETE))])
         .since("2.0.0")
         .complexity("O(N) in the number of keys given")
@@ -61,7 +74,7 @@ pub(super) static COMMANDS: &[Command] = &[
             "Takes the last element of the first of several lists that has any; waits for one if none has.",
         )
         .arguments(&[key("key", 0).multiple(), arg("timeout", "double")]),
-    write(LIST, "brpoplpush", 4, flags!(WRITE DENYOOM BLOCKING), lists::brpoplpush)
+    write(LIST, "brpoplpush", 4, flags!(WRITE DENYOOM BLOCKING), BLOCKING_ROTATE, lists::brpoplpush)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))])
         .props(props!(KEEPS_DATA))
         .since("2.2.0")
@@ -74,7 +87,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(N/128) in the distance to the nearer end")
         .summary("Returns the element at an index of a list.")
         .arguments(&[key("key", 0), arg("index", "integer")]),
-    write(LIST, "linsert", 5, flags!(WRITE DENYOOM), lists::linsert)
+    write(LIST, "linsert", 5, flags!(WRITE DENYOOM), INSERT, lists::linsert)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
         .props(props!(HEAVY))
         .since("2.2.0")
@@ -90,13 +103,13 @@ pub(super) static COMMANDS: &[Command] = &[
         .keys(&[range(1, 0, 1, key_flags!(RO))])
         .summary("Tells the length of a list.")
         .arguments(&[key("key", 0)]),
-    write(LIST, "lmove", 5, flags!(WRITE DENYOOM), lists::lmove)
+    write(LIST, "lmove", 5, flags!(WRITE DENYOOM), MOVE, lists::lmove)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))])
         .props(props!(LARGE_REPLY))
         .since("6.2.0")
         .summary("Moves an element from one list to another.")
         .arguments(&[key("source", 0), key("destination", 1), end("wherefrom"), end("whereto")]),
-    write(LIST, "lmpop", -4, flags!(WRITE MOVABLEKEYS), lists::lmpop)
+    write(LIST, "lmpop", -4, flags!(WRITE MOVABLEKEYS), POP_MANY, lists::lmpop)
         .keys(&[numbered(1)])
         .since("7.0.0")
         .complexity("O(N+M) where N is the number of keys given and M the number of elements returned")
@@ -107,7 +120,7 @@ pub(super) static COMMANDS: &[Command] = &[
             end("where"),
             arg("count", "integer").after("COUNT").optional(),
         ]),
-    write(LIST, "lpop", -2, flags!(WRITE FAST), lists::lpop)
+    write(LIST, "lpop", -2, flags!(WRITE FAST), POP.ends(Ends::Front), lists::lpop)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
         .complexity("O(N) in the number of elements returned")
         .summary("Takes elements from the beginning of a list.")
@@ -125,12 +138,12 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("num-matches", "integer").after("COUNT").optional(),
             arg("len", "integer").after("MAXLEN").optional(),
         ]),
-    write(LIST, "lpush", -3, flags!(WRITE DENYOOM FAST), lists::lpush)
+    write(LIST, "lpush", -3, flags!(WRITE DENYOOM FAST), PUSH_FRONT.members(2, 1, 0), lists::lpush)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
         .complexity("O(1) for each element")
         .summary("Adds elements at the beginning of a list.")
         .arguments(&[key("key", 0), arg("element", "string").multiple()]),
-    write(LIST, "lpushx", -3, flags!(WRITE DENYOOM FAST), lists::lpushx)
+    write(LIST, "lpushx", -3, flags!(WRITE DENYOOM FAST), PUSH_FRONT, lists::lpushx)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
         .since("2.2.0")
         .complexity("O(1) for each element")
@@ -141,39 +154,39 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(N) in the number of elements up to the last one returned")
         .summary("Returns a part of a list.")
         .arguments(&[key("key", 0), arg("start", "integer"), arg("stop", "integer")]),
-    write(LIST, "lrem", 4, flags!(WRITE), lists::lrem)
+    write(LIST, "lrem", 4, flags!(WRITE), REMOVE, lists::lrem)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .props(props!(HEAVY))
         .complexity("O(N) in the length of the list")
         .summary("Removes elements that are equal to one.")
         .arguments(&[key("key", 0), arg("count", "integer"), arg("element", "string")]),
-    write(LIST, "lset", 4, flags!(WRITE DENYOOM), lists::lset)
+    write(LIST, "lset", 4, flags!(WRITE DENYOOM), EDIT.change(Change::SetElement), lists::lset)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .complexity("O(N/128) in the distance to the nearer end")
         .summary("Replaces the element at an index of a list.")
         .arguments(&[key("key", 0), arg("index", "integer"), arg("element", "string")]),
-    write(LIST, "ltrim", 4, flags!(WRITE), lists::ltrim)
+    write(LIST, "ltrim", 4, flags!(WRITE), EDIT.change(Change::Trim), lists::ltrim)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .complexity("O(N) in the number of elements dropped")
         .summary("Drops the elements outside of a range of indices.")
         .arguments(&[key("key", 0), arg("start", "integer"), arg("stop", "integer")]),
-    write(LIST, "rpop", -2, flags!(WRITE FAST), lists::rpop)
+    write(LIST, "rpop", -2, flags!(WRITE FAST), POP.ends(Ends::Back), lists::rpop)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
         .complexity("O(N) in the number of elements returned")
         .summary("Takes elements from the end of a list.")
         .arguments(&[key("key", 0), arg("count", "integer").optional()]),
-    write(LIST, "rpoplpush", 3, flags!(WRITE DENYOOM), lists::rpoplpush)
+    write(LIST, "rpoplpush", 3, flags!(WRITE DENYOOM), ROTATE, lists::rpoplpush)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))])
         .props(props!(LARGE_REPLY))
         .since("1.2.0")
         .summary("Moves the last element of a list to the beginning of another.")
         .arguments(&[key("source", 0), key("destination", 1)]),
-    write(LIST, "rpush", -3, flags!(WRITE DENYOOM FAST), lists::rpush)
+    write(LIST, "rpush", -3, flags!(WRITE DENYOOM FAST), PUSH_BACK.members(2, 1, 0), lists::rpush)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
         .complexity("O(1) for each element")
         .summary("Adds elements at the end of a list.")
         .arguments(&[key("key", 0), arg("element", "string").multiple()]),
-    write(LIST, "rpushx", -3, flags!(WRITE DENYOOM FAST), lists::rpushx)
+    write(LIST, "rpushx", -3, flags!(WRITE DENYOOM FAST), PUSH_BACK, lists::rpushx)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
         .since("2.2.0")
         .complexity("O(1) for each element")

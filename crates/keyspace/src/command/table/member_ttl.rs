@@ -7,6 +7,10 @@ const HASH: Family = Family::new(Group::Hash, categories!(HASH), props!(OWN_KEYS
 const SET: Family = Family::new(Group::Set, categories!(SET), props!(OWN_KEYS_ONLY));
 const SORTEDSET: Family = Family::new(Group::SortedSet, categories!(SORTEDSET), props!(OWN_KEYS_ONLY));
 
+const EXPIRE: Effects = Effects::MEMBERS.change(Change::ExpireMembers);
+const TAKE: Effects = Effects::MEMBERS.options(Options::Implied("GET"));
+const SET_IF: Effects = Effects::MEMBERS.options(Options::From(2));
+
 const FIELDS: Argument =
     block("fields", &[arg("numfields", "integer"), arg("field", "string").multiple()]).after("FIELDS");
 pub(super) const MEMBERS: Argument =
@@ -69,7 +73,7 @@ macro_rules! ttl_commands {
     ($letter:literal, $type:ident, $list:ident, $what:literal,
         $(($set:literal $like_set:literal, $get:literal $like_get:literal, $time:ident, $how:literal, $tips:expr)),+) => {
         &[
-            $(ttl_command(write($type, concat!($letter, $set), -6, flags!(WRITE FAST),
+            $(ttl_command(write($type, concat!($letter, $set), -6, flags!(WRITE FAST), EXPIRE,
                 |ctx, reply| member_ttl::expire(ctx, reply, &member_ttl::$type, member_ttl::$time)))
                 .summary(concat!("Sets when ", $what, " expire, ", $how, "."))
                 .arguments(&[key("key", 0), $time, CONDITION, $list])
@@ -80,7 +84,7 @@ macro_rules! ttl_commands {
                 .tips($tips)
                 .arguments(&[key("key", 0), $list])
                 .note(note!($type, $like_get)),)+
-            ttl_command(write($type, concat!($letter, "persist"), -5, flags!(WRITE FAST),
+            ttl_command(write($type, concat!($letter, "persist"), -5, flags!(WRITE FAST), Effects::MEMBERS,
                 |ctx, reply| member_ttl::persist(ctx, reply, &member_ttl::$type)))
                 .summary(concat!("Keeps ", $what, " from expiring."))
                 .arguments(&[key("key", 0), $list])
@@ -95,7 +99,7 @@ pub(super) static OF_SORTED_SETS: &[Command] =
     ttl_commands!("z", SORTEDSET, MEMBERS, "members of a sorted set");
 
 pub(super) static WITH_VALUES: &[Command] = &[
-    write(HASH, "hgetdel", -5, flags!(WRITE FAST), member_ttl::hgetdel)
+    write(HASH, "hgetdel", -5, flags!(WRITE FAST), TAKE, member_ttl::hgetdel)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
         .props(props!(READS_DATA))
@@ -104,7 +108,7 @@ pub(super) static WITH_VALUES: &[Command] = &[
         .summary("Takes fields out of a hash and returns their values.")
         .arguments(&[key("key", 0), FIELDS])
         .note("From Redis 8.0."),
-    write(HASH, "hgetex", -5, flags!(WRITE FAST), member_ttl::hgetex)
+    write(HASH, "hgetex", -5, flags!(WRITE FAST), EXPIRE, member_ttl::hgetex)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .props(props!(READS_DATA LARGE_REPLY))
@@ -117,7 +121,7 @@ pub(super) static WITH_VALUES: &[Command] = &[
             FIELDS,
         ])
         .note("From Redis 8.0."),
-    write(HASH, "hsetex", -6, flags!(WRITE DENYOOM FAST), member_ttl::hsetex)
+    write(HASH, "hsetex", -6, flags!(WRITE DENYOOM FAST), SET_IF, member_ttl::hsetex)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("8.0.0")
@@ -138,7 +142,7 @@ pub(super) static WITH_VALUES: &[Command] = &[
             .after("FIELDS"),
         ])
         .note("From Redis 8.0."),
-    write(SET, "saddex", -5, flags!(WRITE DENYOOM FAST), member_ttl::saddex)
+    write(SET, "saddex", -5, flags!(WRITE DENYOOM FAST), Effects::MEMBERS, member_ttl::saddex)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("8.12.0")

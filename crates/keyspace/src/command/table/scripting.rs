@@ -4,6 +4,9 @@ use super::*;
 use crate::command::{functions, scripting};
 
 const LUA: Family = Family::new(Group::Scripting, categories!(SCRIPTING), props!());
+
+/// Other shards may still have scripts that shard 0 has dropped.
+const FLUSH_SCRIPTS: Effects = Effects::SERVER_STATE.split(Split::AllShards(|args| args.len() == 2));
 const MAY_WRITE: Flags = flags!(NOSCRIPT STALE SKIP_MONITOR MAY_REPLICATE NO_MANDATORY_KEYS MOVABLEKEYS);
 const ONLY_READS: Flags = flags!(READONLY NOSCRIPT STALE SKIP_MONITOR NO_MANDATORY_KEYS MOVABLEKEYS);
 
@@ -27,7 +30,7 @@ macro_rules! call_arguments {
 }
 
 pub(super) static COMMANDS: &[Command] = &[
-    write(LUA, "eval", -3, MAY_WRITE, scripting::eval)
+    write(LUA, "eval", -3, MAY_WRITE, Effects::IMPLICIT, scripting::eval)
         .keys(&[script_keys(key_flags!(RW ACCESS UPDATE))])
         .props(props!(STORES_MUCH))
         .nested(Nested::Script(ScriptSource::Text))
@@ -40,7 +43,7 @@ pub(super) static COMMANDS: &[Command] = &[
              the limits are the same on every node. Time is frozen while it runs, random numbers are seeded \
              from the Raft log, and memory addresses are never visible.",
         ),
-    write(LUA, "evalsha", -3, MAY_WRITE, scripting::evalsha)
+    write(LUA, "evalsha", -3, MAY_WRITE, Effects::IMPLICIT, scripting::evalsha)
         .keys(&[script_keys(key_flags!(RW ACCESS UPDATE))])
         .props(props!(STORES_MUCH))
         .nested(Nested::Script(ScriptSource::Sha))
@@ -48,21 +51,21 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("That of the script")
         .summary("Runs a script that is known already.")
         .arguments(call_arguments!("sha1")),
-    write(LUA, "eval_ro", -3, ONLY_READS, scripting::eval_ro)
+    write(LUA, "eval_ro", -3, ONLY_READS, Effects::IMPLICIT, scripting::eval_ro)
         .keys(&[script_keys(key_flags!(RO ACCESS))])
         .nested(Nested::Script(ScriptSource::Text))
         .since("7.0.0")
         .complexity("That of the script")
         .summary("Runs a script that may only read.")
         .arguments(call_arguments!("script")),
-    write(LUA, "evalsha_ro", -3, ONLY_READS, scripting::evalsha_ro)
+    write(LUA, "evalsha_ro", -3, ONLY_READS, Effects::IMPLICIT, scripting::evalsha_ro)
         .keys(&[script_keys(key_flags!(RO ACCESS))])
         .nested(Nested::Script(ScriptSource::Sha))
         .since("7.0.0")
         .complexity("That of the script")
         .summary("Runs a script that is known already and may only read.")
         .arguments(call_arguments!("sha1")),
-    write(LUA, "fcall", -3, MAY_WRITE, functions::fcall)
+    write(LUA, "fcall", -3, MAY_WRITE, Effects::IMPLICIT, functions::fcall)
         .keys(&[script_keys(key_flags!(RW ACCESS UPDATE))])
         .props(props!(STORES_MUCH))
         .nested(Nested::Script(ScriptSource::Function))
@@ -70,7 +73,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("That of the script")
         .summary("Calls a function.")
         .arguments(call_arguments!("function")),
-    write(LUA, "fcall_ro", -3, ONLY_READS, functions::fcall_ro)
+    write(LUA, "fcall_ro", -3, ONLY_READS, Effects::IMPLICIT, functions::fcall_ro)
         .keys(&[script_keys(key_flags!(RO ACCESS))])
         .nested(Nested::Script(ScriptSource::Function))
         .since("7.0.0")
@@ -98,7 +101,7 @@ static SCRIPT_SUBCOMMANDS: &[Command] = &[
         .summary("Says which scripts are known.")
         .tips(&["request_policy:all_shards", "response_policy:agg_logical_and"])
         .arguments(&[arg("sha1", "string").multiple()]),
-    write(LUA, "script|flush", -2, flags!(NOSCRIPT), scripting::script_flush)
+    write(LUA, "script|flush", -2, flags!(NOSCRIPT), FLUSH_SCRIPTS, scripting::script_flush)
         .since("2.6.0")
         .complexity("O(N) in the number of scripts")
         .summary("Forgets all scripts.")
@@ -113,7 +116,7 @@ static SCRIPT_SUBCOMMANDS: &[Command] = &[
         .summary("Answers that no script runs: a script ends by itself.")
         .tips(&["request_policy:all_shards", "response_policy:one_succeeded"])
         .note("Always fails with NOTBUSY: a script stops by itself when it reaches its limits."),
-    write(LUA, "script|load", 3, flags!(NOSCRIPT STALE), scripting::script_load)
+    write(LUA, "script|load", 3, flags!(NOSCRIPT STALE), Effects::SERVER_STATE, scripting::script_load)
         .props(props!(IN_SNAPSHOT))
         .since("2.6.0")
         .complexity("O(N) in the length of the script")
@@ -129,7 +132,7 @@ static SCRIPT_SUBCOMMANDS: &[Command] = &[
 ];
 
 static FUNCTION_SUBCOMMANDS: &[Command] = &[
-    write(LUA, "function|delete", 3, flags!(WRITE NOSCRIPT), functions::delete)
+    write(LUA, "function|delete", 3, flags!(WRITE NOSCRIPT), Effects::VALUE, functions::delete)
         .props(props!(PRIMARY_REGION AUDITED))
         .since("7.0.0")
         .summary("Removes a library.")
@@ -139,7 +142,7 @@ static FUNCTION_SUBCOMMANDS: &[Command] = &[
         .since("7.0.0")
         .complexity("O(N) in the length of all libraries")
         .summary("Returns all libraries as bytes for FUNCTION RESTORE."),
-    write(LUA, "function|flush", -2, flags!(WRITE NOSCRIPT), functions::flush)
+    write(LUA, "function|flush", -2, flags!(WRITE NOSCRIPT), Effects::VALUE, functions::flush)
         .props(props!(PRIMARY_REGION AUDITED))
         .since("7.0.0")
         .complexity("O(N) in the number of libraries")
@@ -165,13 +168,13 @@ static FUNCTION_SUBCOMMANDS: &[Command] = &[
             token("withcode", "WITHCODE").optional(),
         ])
         .note("Libraries are sorted by name."),
-    write(LUA, "function|load", -3, flags!(WRITE DENYOOM NOSCRIPT), functions::load)
+    write(LUA, "function|load", -3, flags!(WRITE DENYOOM NOSCRIPT), Effects::VALUE, functions::load)
         .props(props!(PRIMARY_REGION AUDITED))
         .since("7.0.0")
         .summary("Keeps a library of functions.")
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
         .arguments(&[token("replace", "REPLACE").optional(), arg("function-code", "string")]),
-    write(LUA, "function|restore", -3, flags!(WRITE DENYOOM NOSCRIPT), functions::restore)
+    write(LUA, "function|restore", -3, flags!(WRITE DENYOOM NOSCRIPT), Effects::VALUE, functions::restore)
         .props(props!(PRIMARY_REGION AUDITED))
         .since("7.0.0")
         .complexity("O(N) in the length of the payload")

@@ -7,6 +7,8 @@ const SERVER: Family = Family::new(Group::Server, categories!(), props!());
 const COMMAND: Family = Family::new(Group::Server, categories!(CONNECTION), props!(WHILE_LOADING));
 const QUORATE: Family = Family::new(Group::Cluster, categories!(), props!(IGNORES_PAUSE));
 
+const DATABASES: Effects = Effects::VALUE.split(Split::AllShards(|_| false));
+
 const FLUSH: &str = "ASYNC and SYNC behave the same: memory is freed incrementally. \
      [SLOTS](quorate-commands.md#flushall-flushdb) limits it to some slots.";
 const BEFORE_AUTH: Flags = flags!(NOSCRIPT LOADING STALE NO_AUTH NO_MULTI SKIP_MONITOR);
@@ -46,14 +48,14 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Counts the keys of the database.")
         .tips(&["request_policy:all_shards", "response_policy:agg_sum"])
         .note("Expired keys are not counted."),
-    write(SERVER, "flushall", -1, flags!(WRITE), databases::flushall)
+    write(SERVER, "flushall", -1, flags!(WRITE), DATABASES.change(Change::FlushAll), databases::flushall)
         .categories(categories!(KEYSPACE DANGEROUS))
         .props(props!(ALL_KEYS NEEDS_USER AUDITED))
         .summary("Removes all keys of all databases.")
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
         .arguments(FLUSH_OPTIONS)
         .note(FLUSH),
-    write(SERVER, "flushdb", -1, flags!(WRITE), databases::flushdb)
+    write(SERVER, "flushdb", -1, flags!(WRITE), DATABASES.change(Change::FlushDb), databases::flushdb)
         .categories(categories!(KEYSPACE DANGEROUS))
         .props(props!(ALL_KEYS NEEDS_USER AUDITED))
         .summary("Removes all keys of the database.")
@@ -104,7 +106,7 @@ pub(super) static COMMANDS: &[Command] = &[
             "Transfers leadership first. SAVE, NOSAVE, NOW and FORCE are ignored, and there is never a \
              shutdown to ABORT. Not allowed in MULTI.",
         ),
-    write(SERVER, "swapdb", 3, flags!(WRITE FAST), databases::swapdb)
+    write(SERVER, "swapdb", 3, flags!(WRITE FAST), DATABASES.change(Change::SwapDb), databases::swapdb)
         .categories(categories!(KEYSPACE DANGEROUS))
         .props(props!(ALL_KEYS AUDITED))
         .since("4.0.0")

@@ -5,8 +5,16 @@ use crate::command::sets;
 
 const SET: Family = Family::new(Group::Set, categories!(SET), props!(OWN_KEYS_ONLY));
 
+const ADD: Effects = Effects::verbatim(Region::Writes(2, 1)).members(2, 1, 0);
+const POP: Effects = Effects::new(Psync::Pick, Region::Pick, Repeat::Elements);
+const MOVE: Effects =
+    Effects::MEMBERS.psync(Psync::Verbatim).change(Change::MoveMember).members(3, 1, 0).split(Split::Move);
+const DIFFERENCE: Effects = Effects::derived(&[("sdiffstore", NotifyFlags::SET)]);
+const INTERSECTION: Effects = Effects::derived(&[("sinterstore", NotifyFlags::SET)]);
+const UNION: Effects = Effects::derived(&[("sunionstore", NotifyFlags::SET)]);
+
 pub(super) static COMMANDS: &[Command] = &[
-    write(SET, "sadd", -3, flags!(WRITE DENYOOM FAST), sets::sadd)
+    write(SET, "sadd", -3, flags!(WRITE DENYOOM FAST), ADD, sets::sadd)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
         .complexity("O(N) in the number of members named")
         .summary("Adds members to a set.")
@@ -22,7 +30,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Returns what is in the first set and in none of the others.")
         .tips(&["nondeterministic_output_order"])
         .arguments(&[key("key", 0).multiple()]),
-    write(SET, "sdiffstore", -3, flags!(WRITE DENYOOM), sets::sdiffstore)
+    write(SET, "sdiffstore", -3, flags!(WRITE DENYOOM), DIFFERENCE, sets::sdiffstore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, -1, 1, key_flags!(RO ACCESS))])
         .props(props!(HEAVY STORES_MUCH READS_DATA))
         .complexity("O(N) in the number of members of all sets")
@@ -50,7 +58,7 @@ pub(super) static COMMANDS: &[Command] = &[
             key("key", 0).multiple(),
             arg("limit", "integer").after("LIMIT").optional(),
         ]),
-    write(SET, "sinterstore", -3, flags!(WRITE DENYOOM), sets::sinterstore)
+    write(SET, "sinterstore", -3, flags!(WRITE DENYOOM), INTERSECTION, sets::sinterstore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, -1, 1, key_flags!(RO ACCESS))])
         .props(props!(HEAVY STORES_MUCH READS_DATA))
         .old_key_flags(key_flags!(RW UPDATE))
@@ -75,11 +83,11 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(N) in the number of members named")
         .summary("Tells of several things whether each is in a set.")
         .arguments(&[key("key", 0), arg("member", "string").multiple()]),
-    write(SET, "smove", 4, flags!(WRITE FAST), sets::smove)
+    write(SET, "smove", 4, flags!(WRITE FAST), MOVE, sets::smove)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW INSERT))])
         .summary("Moves a member from one set to another.")
         .arguments(&[key("source", 0), key("destination", 1), arg("member", "string")]),
-    write(SET, "spop", -2, flags!(WRITE FAST), sets::spop)
+    write(SET, "spop", -2, flags!(WRITE FAST), POP, sets::spop)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
         .complexity("O(N) in the number of members returned")
         .summary("Takes random members out of a set.")
@@ -93,7 +101,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .tips(&["nondeterministic_output"])
         .arguments(&[key("key", 0), arg("count", "integer").optional()])
         .note("A negative count may ask for up to 2^24 members."),
-    write(SET, "srem", -3, flags!(WRITE FAST), sets::srem)
+    write(SET, "srem", -3, flags!(WRITE FAST), Effects::removal(Op::SRem), sets::srem)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .complexity("O(N) in the number of members named")
         .summary("Removes members from a set.")
@@ -121,7 +129,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Returns what is in any of the sets.")
         .tips(&["nondeterministic_output_order"])
         .arguments(&[key("key", 0).multiple()]),
-    write(SET, "sunionstore", -3, flags!(WRITE DENYOOM), sets::sunionstore)
+    write(SET, "sunionstore", -3, flags!(WRITE DENYOOM), UNION, sets::sunionstore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, -1, 1, key_flags!(RO ACCESS))])
         .props(props!(HEAVY STORES_MUCH READS_DATA))
         .complexity("O(N) in the number of members of all sets")

@@ -9,6 +9,8 @@ const GENERIC: Family = Family::new(
     props!(OWN_KEYS_ONLY KEY_PATTERNS HEAVY),
 );
 
+const STORE: Effects = Effects::VALUE.events(&[("sortstore", NotifyFlags::LIST)]);
+
 const BY: Argument = Argument { key_spec: Some(1), ..arg("by-pattern", "pattern").after("BY").optional() };
 const LIMIT: Argument =
     block("limit", &[arg("offset", "integer"), arg("count", "integer")]).after("LIMIT").optional();
@@ -26,7 +28,7 @@ const fn found(find: fn(&[&[u8]]) -> Option<usize>, flags: KeyFlags) -> KeySpec 
 const PATTERNS: KeySpec = found(|_| None, key_flags!(RO ACCESS));
 
 pub(super) static COMMANDS: &[Command] = &[
-    write(GENERIC, "sort", -2, flags!(WRITE DENYOOM MOVABLEKEYS), sort::sort_any)
+    write(GENERIC, "sort", -2, flags!(WRITE DENYOOM MOVABLEKEYS), STORE, sort::sort_any)
         .keys(&[
             range(1, 0, 1, key_flags!(RO ACCESS)),
             PATTERNS,

@@ -6,6 +6,20 @@ use crate::command::{blocking, sorted_sets};
 
 const ZSET: Family = Family::new(Group::SortedSet, categories!(SORTEDSET), props!(OWN_KEYS_ONLY));
 
+const ADD: Effects = Effects::MEMBERS.lost(Repeat::Verbatim).change(Change::SetScores).members(2, 2, 1);
+const INCR: Effects = ADD.region(Region::Increments(Op::ZIncrBy, 3, 2)).change(Change::Accumulate);
+const REMOVE: Effects = Effects::new(Psync::Ranks, Region::Ranks, Repeat::Elements);
+const REMOVE_SCORES: Effects = REMOVE.change(Change::RemoveScores);
+const REMOVE_RANKS: Effects = REMOVE.psync(Psync::Verbatim);
+const MOVE: Effects = REMOVE.psync(Psync::MoveRange);
+const POP: Effects = REMOVE.psync(Psync::Pop).split(Split::Pop).ends(Ends::Keyword);
+const POP_MIN: Effects = POP.ends(Ends::Front);
+const POP_MAX: Effects = POP.ends(Ends::Back);
+const DIFFERENCE: Effects = Effects::derived(&[("zdiffstore", NotifyFlags::SORTED_SET)]);
+const INTERSECTION: Effects = Effects::store(&[("zinterstore", NotifyFlags::SORTED_SET)]);
+const UNION: Effects = Effects::store(&[("zunionstore", NotifyFlags::SORTED_SET)]);
+const RANGE: Effects = Effects::store(&[("zrangestore", NotifyFlags::SORTED_SET)]);
+
 const WITHSCORES: Argument = token("withscores", "WITHSCORES").optional();
 const REV: Argument = token("rev", "REV").optional();
 const SORT_BY: Argument =
@@ -30,7 +44,7 @@ const fn numkeys(position: usize, flags: KeyFlags) -> KeySpec {
 }
 
 pub(super) static COMMANDS: &[Command] = &[
-    write(ZSET, "bzmove", -5, flags!(WRITE DENYOOM BLOCKING), sorted_sets::bzmove)
+    write(ZSET, "bzmove", -5, flags!(WRITE DENYOOM BLOCKING), MOVE, sorted_sets::bzmove)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW UPDATE))])
         .since("8.12.0")
@@ -44,7 +58,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("count", "integer").after("COUNT").optional(),
         ])
         .note("From Redis 8.12."),
-    write(ZSET, "bzmpop", -5, flags!(WRITE BLOCKING MOVABLEKEYS), blocking::sorted_sets::bzmpop)
+    write(ZSET, "bzmpop", -5, flags!(WRITE BLOCKING MOVABLEKEYS), POP, blocking::sorted_sets::bzmpop)
         .keys(&[numkeys(2, key_flags!(RW ACCESS DELETE))])
         .since("7.0.0")
         .complexity("O(K + M*log(N)) for K keys and M of N members taken")
@@ -59,7 +73,7 @@ pub(super) static COMMANDS: &[Command] = &[
             one_of("where", &[token("min", "MIN"), token("max", "MAX")]),
             arg("count", "integer").after("COUNT").optional(),
         ]),
-    write(ZSET, "bzpopmax", -3, flags!(WRITE BLOCKING FAST), blocking::sorted_sets::bzpopmax)
+    write(ZSET, "bzpopmax", -3, flags!(WRITE BLOCKING FAST), POP_MAX, blocking::sorted_sets::bzpopmax)
         .keys(&[range(1, -2, 1, key_flags!(RW ACCESS DELETE))])
         .since("5.0.0")
         .complexity("O(log(N)) in the number of members")
@@ -68,7 +82,7 @@ pub(super) static COMMANDS: &[Command] = &[
              waits for one if none has.",
         )
         .arguments(&[key("key", 0).multiple(), arg("timeout", "double")]),
-    write(ZSET, "bzpopmin", -3, flags!(WRITE BLOCKING FAST), blocking::sorted_sets::bzpopmin)
+    write(ZSET, "bzpopmin", -3, flags!(WRITE BLOCKING FAST), POP_MIN, blocking::sorted_sets::bzpopmin)
         .keys(&[range(1, -2, 1, key_flags!(RW ACCESS DELETE))])
         .since("5.0.0")
         .complexity("O(log(N)) in the number of members")
@@ -77,7 +91,7 @@ pub(super) static COMMANDS: &[Command] = &[
              for one if none has.",
         )
         .arguments(&[key("key", 0).multiple(), arg("timeout", "double")]),
-    write(ZSET, "zadd", -4, flags!(WRITE DENYOOM FAST), sorted_sets::zadd)
+    write(ZSET, "zadd", -4, flags!(WRITE DENYOOM FAST), ADD, sorted_sets::zadd)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("1.2.0")
         .complexity("O(log(N)) for each member")
@@ -108,14 +122,14 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(N*K + M*log(M)) for N members of the first of K keys, M of which are left")
         .summary("Returns the members of a sorted set that others do not have.")
         .arguments(&[arg("numkeys", "integer"), key("key", 0).multiple(), WITHSCORES]),
-    write(ZSET, "zdiffstore", -4, flags!(WRITE DENYOOM MOVABLEKEYS), sorted_sets::zdiffstore)
+    write(ZSET, "zdiffstore", -4, flags!(WRITE DENYOOM MOVABLEKEYS), DIFFERENCE, sorted_sets::zdiffstore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), numkeys(2, key_flags!(RO ACCESS))])
         .props(props!(HEAVY STORES_MUCH READS_DATA))
         .since("6.2.0")
         .complexity("O(N*K + M*log(M)) for N members of the first of K keys, M of which are left")
         .summary("Stores the members of a sorted set that others do not have.")
         .arguments(&[key("destination", 0), arg("numkeys", "integer"), key("key", 1).multiple()]),
-    write(ZSET, "zincrby", 4, flags!(WRITE DENYOOM FAST), sorted_sets::zincrby)
+    write(ZSET, "zincrby", 4, flags!(WRITE DENYOOM FAST), INCR, sorted_sets::zincrby)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .since("1.2.0")
         .complexity("O(log(N))")
@@ -139,7 +153,7 @@ pub(super) static COMMANDS: &[Command] = &[
             key("key", 0).multiple(),
             arg("limit", "integer").after("LIMIT").optional(),
         ]),
-    write(ZSET, "zinterstore", -4, flags!(WRITE DENYOOM MOVABLEKEYS), sorted_sets::zinterstore)
+    write(ZSET, "zinterstore", -4, flags!(WRITE DENYOOM MOVABLEKEYS), INTERSECTION, sorted_sets::zinterstore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), numkeys(2, key_flags!(RO ACCESS))])
         .props(props!(HEAVY STORES_MUCH READS_DATA))
         .since("2.0.0")
@@ -158,7 +172,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(log(N))")
         .summary("Counts the members in a lexicographic range.")
         .arguments(&[key("key", 0), arg("min", "string"), arg("max", "string")]),
-    write(ZSET, "zmove", -4, flags!(WRITE DENYOOM), sorted_sets::zmove)
+    write(ZSET, "zmove", -4, flags!(WRITE DENYOOM), MOVE, sorted_sets::zmove)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW UPDATE))])
         .since("8.12.0")
@@ -178,7 +192,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("count", "integer").after("COUNT").optional(),
         ])
         .note("From Redis 8.12."),
-    write(ZSET, "zmovemember", -6, flags!(WRITE DENYOOM), sorted_sets::zmovemember)
+    write(ZSET, "zmovemember", -6, flags!(WRITE DENYOOM), Effects::MEMBERS, sorted_sets::zmovemember)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW UPDATE))])
         .since("8.12.0")
@@ -186,7 +200,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Takes members by name from a sorted set into another.")
         .arguments(&[key("source", 0), key("destination", 1), EXISTENCE, MEMBERS])
         .note("From Redis 8.12."),
-    write(ZSET, "zmpop", -4, flags!(WRITE MOVABLEKEYS), sorted_sets::zmpop)
+    write(ZSET, "zmpop", -4, flags!(WRITE MOVABLEKEYS), POP, sorted_sets::zmpop)
         .keys(&[numkeys(1, key_flags!(RW ACCESS DELETE))])
         .since("7.0.0")
         .complexity("O(K + M*log(N)) for K keys and M of N members taken")
@@ -203,13 +217,13 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(M*log(N)) for M members asked for")
         .summary("Returns the scores of members.")
         .arguments(&[key("key", 0), arg("member", "string").multiple()]),
-    write(ZSET, "zpopmax", -2, flags!(WRITE FAST), sorted_sets::zpopmax)
+    write(ZSET, "zpopmax", -2, flags!(WRITE FAST), REMOVE_RANKS, sorted_sets::zpopmax)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
         .since("5.0.0")
         .complexity("O(log(N)) for each member taken")
         .summary("Takes the members with the highest scores.")
         .arguments(&[key("key", 0), arg("count", "integer").optional()]),
-    write(ZSET, "zpopmin", -2, flags!(WRITE FAST), sorted_sets::zpopmin)
+    write(ZSET, "zpopmin", -2, flags!(WRITE FAST), REMOVE_RANKS, sorted_sets::zpopmin)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
         .since("5.0.0")
         .complexity("O(log(N)) for each member taken")
@@ -257,7 +271,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(log(N)+M) for M members returned out of N")
         .summary("Returns the members with scores in a range.")
         .arguments(&[key("key", 0), arg("min", "double"), arg("max", "double"), WITHSCORES, LIMIT]),
-    write(ZSET, "zrangestore", -5, flags!(WRITE DENYOOM), sorted_sets::zrangestore)
+    write(ZSET, "zrangestore", -5, flags!(WRITE DENYOOM), RANGE, sorted_sets::zrangestore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, 0, 1, key_flags!(RO ACCESS))])
         .props(props!(STORES_MUCH READS_DATA))
         .since("6.2.0")
@@ -278,25 +292,25 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(log(N))")
         .summary("Tells the rank of a member, counted from the lowest score.")
         .arguments(&[key("key", 0), arg("member", "string"), token("withscore", "WITHSCORE").optional()]),
-    write(ZSET, "zrem", -3, flags!(WRITE FAST), sorted_sets::zrem)
+    write(ZSET, "zrem", -3, flags!(WRITE FAST), Effects::removal(Op::ZRem), sorted_sets::zrem)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .since("1.2.0")
         .complexity("O(log(N)) for each member")
         .summary("Removes members from a sorted set.")
         .arguments(&[key("key", 0), arg("member", "string").multiple()]),
-    write(ZSET, "zremrangebylex", 4, flags!(WRITE), sorted_sets::zremrangebylex)
+    write(ZSET, "zremrangebylex", 4, flags!(WRITE), REMOVE, sorted_sets::zremrangebylex)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .since("2.8.9")
         .complexity("O(log(N)) and O(log(N)) for each member removed")
         .summary("Removes the members in a lexicographic range.")
         .arguments(&[key("key", 0), arg("min", "string"), arg("max", "string")]),
-    write(ZSET, "zremrangebyrank", 4, flags!(WRITE), sorted_sets::zremrangebyrank)
+    write(ZSET, "zremrangebyrank", 4, flags!(WRITE), REMOVE_RANKS, sorted_sets::zremrangebyrank)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .since("2.0.0")
         .complexity("O(log(N)) and O(log(N)) for each member removed")
         .summary("Removes the members in a range of ranks.")
         .arguments(&[key("key", 0), arg("start", "integer"), arg("stop", "integer")]),
-    write(ZSET, "zremrangebyscore", 4, flags!(WRITE), sorted_sets::zremrangebyscore)
+    write(ZSET, "zremrangebyscore", 4, flags!(WRITE), REMOVE_SCORES, sorted_sets::zremrangebyscore)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .since("1.2.0")
         .complexity("O(log(N)) and O(log(N)) for each member removed")
@@ -355,7 +369,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(N*log(N)) for N members altogether")
         .summary("Returns the members that any of several sorted sets has.")
         .arguments(&[arg("numkeys", "integer"), key("key", 0).multiple(), WEIGHTS, AGGREGATE, WITHSCORES]),
-    write(ZSET, "zunionstore", -4, flags!(WRITE DENYOOM MOVABLEKEYS), sorted_sets::zunionstore)
+    write(ZSET, "zunionstore", -4, flags!(WRITE DENYOOM MOVABLEKEYS), UNION, sorted_sets::zunionstore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), numkeys(2, key_flags!(RO ACCESS))])
         .props(props!(HEAVY STORES_MUCH READS_DATA))
         .since("2.0.0")

@@ -6,6 +6,10 @@ use crate::command::streams::{self, claim, config, delete, groups, info, read, s
 
 const STREAM: Family = Family::new(Group::Stream, categories!(STREAM), props!());
 
+const EDIT: Effects = Effects::VALUE.lost(Repeat::Stream);
+const DELIVER: Effects = EDIT.change(Change::Deliver).split(Split::Streams);
+const CONFIGURE: Effects = EDIT.lost(Repeat::Verbatim).change(Change::ConfigureStream);
+
 const OWN_SUBSCRIBERS: &str =
     "Quorate extension: see [durable subscribers](../guides/durable-subscriptions.md).";
 
@@ -36,14 +40,14 @@ const STREAM_KEYS: Argument =
 const GROUP_ID: Argument = one_of("id-selector", &[arg("id", "string"), token("new-id", "$")]);
 
 pub(super) static COMMANDS: &[Command] = &[
-    write(STREAM, "xack", -4, flags!(WRITE FAST), groups::xack)
+    write(STREAM, "xack", -4, flags!(WRITE FAST), EDIT.change(Change::UpdatePending), groups::xack)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(SHARES_LOCKS NEEDS_HOME))
         .since("5.0.0")
         .complexity("O(1) for each id")
         .summary("Takes entries from those that a group has not acknowledged.")
         .arguments(&[key("key", 0), arg("group", "string"), arg("id", "string").multiple()]),
-    write(STREAM, "xackdel", -6, flags!(WRITE FAST), delete::xackdel)
+    write(STREAM, "xackdel", -6, flags!(WRITE FAST), EDIT.change(Change::DeletePending), delete::xackdel)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE DELETE))])
         .props(props!(NEEDS_HOME))
@@ -58,7 +62,7 @@ pub(super) static COMMANDS: &[Command] = &[
             block("ids", &[arg("numids", "integer").after("IDS"), arg("id", "string").multiple()]),
         ])
         .note("From Redis 8.2."),
-    write(STREAM, "xadd", -5, flags!(WRITE DENYOOM FAST), streams::xadd)
+    write(STREAM, "xadd", -5, flags!(WRITE DENYOOM FAST), EDIT.change(Change::AddEntry), streams::xadd)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(SHARES_LOCKS))
         .since("5.0.0")
@@ -82,7 +86,7 @@ pub(super) static COMMANDS: &[Command] = &[
             one_of("id-selector", &[token("auto-id", "*"), arg("id", "string")]),
             block("data", &[arg("field", "string"), arg("value", "string")]).multiple(),
         ]),
-    write(STREAM, "xautoclaim", -6, flags!(WRITE FAST), claim::xautoclaim)
+    write(STREAM, "xautoclaim", -6, flags!(WRITE FAST), EDIT, claim::xautoclaim)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .props(props!(NEEDS_HOME LARGE_REPLY))
         .since("6.2.0")
@@ -98,7 +102,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("count", "integer").after("COUNT").optional(),
             token("justid", "JUSTID").optional(),
         ]),
-    write(STREAM, "xcfgset", -4, flags!(WRITE DENYOOM FAST), config::xcfgset)
+    write(STREAM, "xcfgset", -4, flags!(WRITE DENYOOM FAST), CONFIGURE, config::xcfgset)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(EVERY_SHARD NEEDS_HOME NEEDS_USER))
@@ -121,7 +125,7 @@ pub(super) static COMMANDS: &[Command] = &[
             "From Redis 8.6. MAXLEN, MAXAGE and CAPTURE are Quorate extensions: see [change data \
              capture](../guides/change-data-capture.md).",
         ),
-    write(STREAM, "xclaim", -6, flags!(WRITE FAST), claim::xclaim)
+    write(STREAM, "xclaim", -6, flags!(WRITE FAST), EDIT.change(Change::UpdatePending), claim::xclaim)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(NEEDS_HOME LARGE_REPLY))
         .since("5.0.0")
@@ -141,14 +145,14 @@ pub(super) static COMMANDS: &[Command] = &[
             token("justid", "JUSTID").optional(),
             arg("lastid", "string").after("LASTID").optional(),
         ]),
-    write(STREAM, "xdel", -3, flags!(WRITE FAST), streams::xdel)
+    write(STREAM, "xdel", -3, flags!(WRITE FAST), EDIT.change(Change::DeleteEntries), streams::xdel)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .props(props!(SHARES_LOCKS))
         .since("5.0.0")
         .complexity("O(1) for each id")
         .summary("Removes entries from a stream.")
         .arguments(&[key("key", 0), arg("id", "string").multiple()]),
-    write(STREAM, "xdelex", -5, flags!(WRITE FAST), delete::xdelex)
+    write(STREAM, "xdelex", -5, flags!(WRITE FAST), EDIT.change(Change::DeletePending), delete::xdelex)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .since("8.2.0")
@@ -178,7 +182,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("5.0.0")
         .summary("Tells how many entries a stream has.")
         .arguments(&[key("key", 0)]),
-    write(STREAM, "xnack", -7, flags!(WRITE FAST), claim::xnack)
+    write(STREAM, "xnack", -7, flags!(WRITE FAST), EDIT.change(Change::UpdatePending), claim::xnack)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(NEEDS_HOME))
@@ -228,7 +232,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("count", "integer").after("COUNT").optional(),
         ]),
     read(STREAM, "xread", -4, flags!(READONLY BLOCKING MOVABLEKEYS), read::xread)
-        .or_block(blocking::streams::xread)
+        .or_block(EDIT, blocking::streams::xread)
         .blocks(blocking::streams::has_block_option)
         .keys(&[read_keys(1)])
         .props(props!(KEEPS_DATA))
@@ -242,23 +246,30 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("maxsize", "integer").after("MAXSIZE").optional(),
             STREAM_KEYS,
         ]),
-    write(STREAM, "xreadgroup", -7, flags!(WRITE BLOCKING MOVABLEKEYS), blocking::streams::xreadgroup)
-        .blocks(blocking::streams::has_block_option)
-        .keys(&[read_keys(4)])
-        .props(props!(NEEDS_HOME))
-        .since("5.0.0")
-        .complexity("O(N) in the number of entries returned")
-        .summary("Returns entries for one consumer of a group, and can wait for some.")
-        .arguments(&[
-            block("group-block", &[arg("group", "string"), arg("consumer", "string")]).after("GROUP"),
-            arg("count", "integer").after("COUNT").optional(),
-            arg("milliseconds", "integer").after("BLOCK").optional(),
-            arg("maxcount", "integer").after("MAXCOUNT").optional(),
-            arg("maxsize", "integer").after("MAXSIZE").optional(),
-            arg("min-idle-time", "integer").after("CLAIM").optional(),
-            token("noack", "NOACK").optional(),
-            STREAM_KEYS,
-        ]),
+    write(
+        STREAM,
+        "xreadgroup",
+        -7,
+        flags!(WRITE BLOCKING MOVABLEKEYS),
+        DELIVER,
+        blocking::streams::xreadgroup,
+    )
+    .blocks(blocking::streams::has_block_option)
+    .keys(&[read_keys(4)])
+    .props(props!(NEEDS_HOME))
+    .since("5.0.0")
+    .complexity("O(N) in the number of entries returned")
+    .summary("Returns entries for one consumer of a group, and can wait for some.")
+    .arguments(&[
+        block("group-block", &[arg("group", "string"), arg("consumer", "string")]).after("GROUP"),
+        arg("count", "integer").after("COUNT").optional(),
+        arg("milliseconds", "integer").after("BLOCK").optional(),
+        arg("maxcount", "integer").after("MAXCOUNT").optional(),
+        arg("maxsize", "integer").after("MAXSIZE").optional(),
+        arg("min-idle-time", "integer").after("CLAIM").optional(),
+        token("noack", "NOACK").optional(),
+        STREAM_KEYS,
+    ]),
     read(STREAM, "xrevrange", -4, flags!(READONLY), streams::xrevrange)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .props(props!(SHARES_LOCKS))
@@ -271,7 +282,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("start", "string"),
             arg("count", "integer").after("COUNT").optional(),
         ]),
-    write(STREAM, "xsetid", -3, flags!(WRITE DENYOOM FAST), streams::xsetid)
+    write(STREAM, "xsetid", -3, flags!(WRITE DENYOOM FAST), EDIT, streams::xsetid)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("5.0.0")
         .summary("Sets the last id of a stream, for replication.")
@@ -282,7 +293,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("max-deleted-id", "string").after("MAXDELETEDID").optional(),
         ]),
     read(STREAM, "xsub", -3, flags!(READONLY BLOCKING), subscribe::xsub)
-        .or_block(subscribe::xsub_or_block)
+        .or_block(EDIT, subscribe::xsub_or_block)
         .level(6)
         .blocks(subscribe::has_block_option)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
@@ -303,7 +314,7 @@ pub(super) static COMMANDS: &[Command] = &[
             block("filter", &[arg("field", "string"), arg("pattern", "pattern")]).after("MATCH").optional(),
         ])
         .note(OWN_SUBSCRIBERS),
-    write(STREAM, "xtrim", -4, flags!(WRITE), streams::xtrim)
+    write(STREAM, "xtrim", -4, flags!(WRITE), EDIT.change(Change::TrimEntries), streams::xtrim)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .props(props!(SHARES_LOCKS))
         .since("5.0.0")
@@ -314,7 +325,7 @@ pub(super) static COMMANDS: &[Command] = &[
 ];
 
 static XGROUP_SUBCOMMANDS: &[Command] = &[
-    write(STREAM, "xgroup|ack", 6, flags!(WRITE FAST), subscribe::ack)
+    write(STREAM, "xgroup|ack", 6, flags!(WRITE FAST), EDIT.change(Change::AdvanceGroup), subscribe::ack)
         .level(6)
         .keys(&[range(2, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(NEEDS_HOME))
@@ -322,7 +333,7 @@ static XGROUP_SUBCOMMANDS: &[Command] = &[
         .summary("Notes how far a subscriber is, if it is still where it has read from.")
         .arguments(&[key("key", 0), arg("group", "string"), arg("from", "string"), arg("to", "string")])
         .note(OWN_SUBSCRIBERS),
-    write(STREAM, "xgroup|create", -5, flags!(WRITE DENYOOM), groups::create)
+    write(STREAM, "xgroup|create", -5, flags!(WRITE DENYOOM), EDIT, groups::create)
         .keys(&[range(2, 0, 1, key_flags!(RW INSERT))])
         .props(props!(NEEDS_HOME))
         .since("5.0.0")
@@ -334,20 +345,20 @@ static XGROUP_SUBCOMMANDS: &[Command] = &[
             token("mkstream", "MKSTREAM").optional(),
             arg("entries-read", "integer").after("ENTRIESREAD").optional(),
         ]),
-    write(STREAM, "xgroup|createconsumer", 5, flags!(WRITE DENYOOM), groups::create_consumer)
+    write(STREAM, "xgroup|createconsumer", 5, flags!(WRITE DENYOOM), EDIT, groups::create_consumer)
         .keys(&[range(2, 0, 1, key_flags!(RW INSERT))])
         .props(props!(NEEDS_HOME))
         .since("6.2.0")
         .summary("Makes a consumer in a group.")
         .arguments(&[key("key", 0), arg("group", "string"), arg("consumer", "string")]),
-    write(STREAM, "xgroup|delconsumer", 5, flags!(WRITE), groups::delete_consumer)
+    write(STREAM, "xgroup|delconsumer", 5, flags!(WRITE), EDIT, groups::delete_consumer)
         .keys(&[range(2, 0, 1, key_flags!(RW DELETE))])
         .props(props!(NEEDS_HOME))
         .since("5.0.0")
         .complexity("O(N) in the number of entries it has not acknowledged")
         .summary("Removes a consumer from a group.")
         .arguments(&[key("key", 0), arg("group", "string"), arg("consumer", "string")]),
-    write(STREAM, "xgroup|destroy", 4, flags!(WRITE), groups::destroy)
+    write(STREAM, "xgroup|destroy", 4, flags!(WRITE), EDIT, groups::destroy)
         .keys(&[range(2, 0, 1, key_flags!(RW DELETE))])
         .props(props!(NEEDS_HOME))
         .since("5.0.0")
@@ -357,7 +368,7 @@ static XGROUP_SUBCOMMANDS: &[Command] = &[
     read(STREAM, "xgroup|help", 2, flags!(LOADING STALE), groups::help)
         .since("5.0.0")
         .summary("Lists the subcommands."),
-    write(STREAM, "xgroup|setid", -5, flags!(WRITE), groups::set_id)
+    write(STREAM, "xgroup|setid", -5, flags!(WRITE), EDIT, groups::set_id)
         .keys(&[range(2, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(NEEDS_HOME))
         .since("5.0.0")

@@ -7,15 +7,31 @@ use crate::command::{blocking, cache_leases, strings};
 
 const STRING: Family = Family::new(Group::String, categories!(STRING), props!(OWN_KEYS_ONLY));
 
+const APPEND: Effects = Effects::verbatim(Region::Verbatim(Op::Append))
+    .change(Change::Append)
+    .events(&[("append", NotifyFlags::STRING)]);
+const PATCH: Effects = Effects::verbatim(Region::Verbatim(Op::SetRange)).change(Change::Patch);
+const INCR: Effects = Effects::verbatim(Region::Step).change(Change::Increment);
+const DECR: Effects = INCR.change(Change::Accumulate);
+const INCR_BY: Effects = INCR.region(Region::Verbatim(Op::IncrBy));
+const INCR_FLOAT: Effects = DECR.psync(Psync::WholeValue).region(Region::Verbatim(Op::IncrByFloat));
+const INCR_BOUNDED: Effects = Effects::VALUE.region(Region::Counter).change(Change::BoundedIncrement);
+const SET: Effects = Effects::VALUE.change(Change::Set);
+const SET_MANY: Effects = Effects::VALUE.events(&[("set", NotifyFlags::STRING)]);
+const SET_MANY_IF: Effects = SET_MANY.change(Change::SetMany).options(Options::AfterPairs);
+const REPLACE: Effects = Effects::VALUE.options(Options::Implied("GET"));
+const DELETE_IF: Effects = Effects::VALUE.options(Options::From(2));
+const DELETE_IF_EQUAL: Effects = Effects::VALUE.options(Options::Implied("IFEQ"));
+
 pub(super) static COMMANDS: &[Command] = &[
-    write(STRING, "append", 3, flags!(WRITE DENYOOM FAST), strings::append)
+    write(STRING, "append", 3, flags!(WRITE DENYOOM FAST), APPEND, strings::append)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
         .props(props!(STORES_MUCH))
         .since("2.0.0")
         .complexity("O(N) in the number of bytes added")
         .summary("Adds bytes to the end of a string.")
         .arguments(&[key("key", 0), arg("value", "string")]),
-    write(STRING, "cl.throttle", -5, flags!(WRITE DENYOOM FAST), strings::throttle)
+    write(STRING, "cl.throttle", -5, flags!(WRITE DENYOOM FAST), Effects::VALUE, strings::throttle)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .since("9.0.0")
@@ -31,15 +47,15 @@ pub(super) static COMMANDS: &[Command] = &[
             "From redis-cell: rate limiting with the generic cell rate algorithm (GCRA), with the same \
              five-number reply.",
         ),
-    write(STRING, "decr", 2, flags!(WRITE DENYOOM FAST), strings::decr)
+    write(STRING, "decr", 2, flags!(WRITE DENYOOM FAST), DECR, strings::decr)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .summary("Subtracts one from the integer a key holds.")
         .arguments(&[key("key", 0)]),
-    write(STRING, "decrby", 3, flags!(WRITE DENYOOM FAST), strings::decrby)
+    write(STRING, "decrby", 3, flags!(WRITE DENYOOM FAST), DECR, strings::decrby)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .summary("Subtracts from the integer a key holds.")
         .arguments(&[key("key", 0), arg("decrement", "integer")]),
-    write(STRING, "delex", -2, flags!(WRITE FAST), strings::delex)
+    write(STRING, "delex", -2, flags!(WRITE FAST), DELETE_IF, strings::delex)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE VARIABLE_FLAGS))])
         .key_flags_by(variable_flags::delex)
@@ -60,7 +76,7 @@ pub(super) static COMMANDS: &[Command] = &[
             .optional(),
         ])
         .note("From Redis 8.4."),
-    write(STRING, "delifeq", 3, flags!(WRITE FAST), strings::delifeq)
+    write(STRING, "delifeq", 3, flags!(WRITE FAST), DELETE_IF_EQUAL, strings::delifeq)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RM ACCESS DELETE))])
         .since("9.0.0")
@@ -81,13 +97,13 @@ pub(super) static COMMANDS: &[Command] = &[
         .props(props!(READS_THROUGH))
         .summary("Returns the string a key holds.")
         .arguments(&[key("key", 0)]),
-    write(STRING, "getdel", 2, flags!(WRITE FAST), strings::getdel)
+    write(STRING, "getdel", 2, flags!(WRITE FAST), REPLACE, strings::getdel)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
         .props(props!(READS_DATA))
         .since("6.2.0")
         .summary("Returns the string a key holds and removes the key.")
         .arguments(&[key("key", 0)]),
-    write(STRING, "getex", -2, flags!(WRITE FAST), strings::getex)
+    write(STRING, "getex", -2, flags!(WRITE FAST), Effects::EXPIRY, strings::getex)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .props(props!(READS_DATA LARGE_REPLY))
         .since("6.2.0")
@@ -106,7 +122,7 @@ pub(super) static COMMANDS: &[Command] = &[
             )
             .optional(),
         ]),
-    write(STRING, "getlease", -3, flags!(WRITE DENYOOM BLOCKING), cache_leases::getlease)
+    write(STRING, "getlease", -3, flags!(WRITE DENYOOM BLOCKING), Effects::VALUE, cache_leases::getlease)
         .level(6)
         .blocks(blocking::has_block_option)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
@@ -128,25 +144,25 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(N) in the number of bytes returned")
         .summary("Returns a part of a string.")
         .arguments(&[key("key", 0), arg("start", "integer"), arg("end", "integer")]),
-    write(STRING, "getset", 3, flags!(WRITE DENYOOM FAST), strings::getset)
+    write(STRING, "getset", 3, flags!(WRITE DENYOOM FAST), REPLACE, strings::getset)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .props(props!(READS_DATA))
         .summary("Returns the string a key holds and sets another.")
         .arguments(&[key("key", 0), arg("value", "string")]),
-    write(STRING, "incr", 2, flags!(WRITE DENYOOM FAST), strings::incr)
+    write(STRING, "incr", 2, flags!(WRITE DENYOOM FAST), INCR, strings::incr)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .summary("Adds one to the integer a key holds.")
         .arguments(&[key("key", 0)]),
-    write(STRING, "incrby", 3, flags!(WRITE DENYOOM FAST), strings::incrby)
+    write(STRING, "incrby", 3, flags!(WRITE DENYOOM FAST), INCR_BY, strings::incrby)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .summary("Adds to the integer a key holds.")
         .arguments(&[key("key", 0), arg("increment", "integer")]),
-    write(STRING, "incrbyfloat", 3, flags!(WRITE DENYOOM FAST), strings::incrbyfloat)
+    write(STRING, "incrbyfloat", 3, flags!(WRITE DENYOOM FAST), INCR_FLOAT, strings::incrbyfloat)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .since("2.6.0")
         .summary("Adds to the number a key holds.")
         .arguments(&[key("key", 0), arg("increment", "double")]),
-    write(STRING, "increx", -2, flags!(WRITE DENYOOM FAST), strings::increx)
+    write(STRING, "increx", -2, flags!(WRITE DENYOOM FAST), INCR_BOUNDED, strings::increx)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .since("8.8.0")
@@ -196,14 +212,14 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Returns the strings that several keys hold.")
         .tips(&["request_policy:multi_shard"])
         .arguments(&[key("key", 0).multiple()]),
-    write(STRING, "mset", -3, flags!(WRITE DENYOOM), strings::mset)
+    write(STRING, "mset", -3, flags!(WRITE DENYOOM), SET_MANY.split(Split::Pairs), strings::mset)
         .keys(&[range(1, -1, 2, key_flags!(OW UPDATE))])
         .since("1.0.1")
         .complexity("O(N) in the number of keys")
         .summary("Gives several keys string values.")
         .tips(&["request_policy:multi_shard", "response_policy:all_succeeded"])
         .arguments(&[block("key_value", &[key("key", 0), arg("value", "string")]).multiple()]),
-    write(STRING, "msetex", -4, flags!(WRITE DENYOOM MOVABLEKEYS), strings::msetex)
+    write(STRING, "msetex", -4, flags!(WRITE DENYOOM MOVABLEKEYS), SET_MANY_IF, strings::msetex)
         .level(6)
         .keys(&[KeySpec {
             flags: key_flags!(OW UPDATE),
@@ -221,19 +237,19 @@ pub(super) static COMMANDS: &[Command] = &[
             TIME_OR_KEEP,
         ])
         .note("From Redis 8.4."),
-    write(STRING, "msetnx", -3, flags!(WRITE DENYOOM), strings::msetnx)
+    write(STRING, "msetnx", -3, flags!(WRITE DENYOOM), SET_MANY.change(Change::Create), strings::msetnx)
         .keys(&[range(1, -1, 2, key_flags!(OW INSERT))])
         .since("1.0.1")
         .complexity("O(N) in the number of keys")
         .summary("Gives several keys string values if none of them exists.")
         .tips(&["request_policy:multi_shard", "response_policy:agg_min"])
         .arguments(&[block("key_value", &[key("key", 0), arg("value", "string")]).multiple()]),
-    write(STRING, "psetex", 4, flags!(WRITE DENYOOM), strings::psetex)
+    write(STRING, "psetex", 4, flags!(WRITE DENYOOM), SET, strings::psetex)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])
         .since("2.6.0")
         .summary("Gives a key a string value that expires in so many milliseconds.")
         .arguments(&[key("key", 0), arg("milliseconds", "integer"), arg("value", "string")]),
-    write(STRING, "set", -3, flags!(WRITE DENYOOM), strings::set)
+    write(STRING, "set", -3, flags!(WRITE DENYOOM), SET.options(Options::From(3)), strings::set)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE VARIABLE_FLAGS))])
         .props(props!(FILLS_LEASE))
         .key_flags_by(variable_flags::set)
@@ -259,16 +275,16 @@ pub(super) static COMMANDS: &[Command] = &[
             "IFEQ, IFNE, IFDEQ and IFDNE are from Redis 8.4. IFTOKEN and JITTER are Quorate extensions for \
              [caching](../guides/caching.md).",
         ),
-    write(STRING, "setex", 4, flags!(WRITE DENYOOM), strings::setex)
+    write(STRING, "setex", 4, flags!(WRITE DENYOOM), SET, strings::setex)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])
         .since("2.0.0")
         .summary("Gives a key a string value that expires in so many seconds.")
         .arguments(&[key("key", 0), arg("seconds", "integer"), arg("value", "string")]),
-    write(STRING, "setnx", 3, flags!(WRITE DENYOOM FAST), strings::setnx)
+    write(STRING, "setnx", 3, flags!(WRITE DENYOOM FAST), SET.change(Change::SetIfMissing), strings::setnx)
         .keys(&[range(1, 0, 1, key_flags!(OW INSERT))])
         .summary("Gives a key a string value if it does not exist.")
         .arguments(&[key("key", 0), arg("value", "string")]),
-    write(STRING, "setrange", 4, flags!(WRITE DENYOOM), strings::setrange)
+    write(STRING, "setrange", 4, flags!(WRITE DENYOOM), PATCH, strings::setrange)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(HEAVY STORES_MUCH))
         .since("2.2.0")

@@ -6,38 +6,52 @@ use crate::command::idempotent_retries;
 const TRANSACTIONS: Family = Family::new(Group::Transactions, categories!(TRANSACTION), props!());
 
 pub(super) static COMMANDS: &[Command] = &[
-    write(TRANSACTIONS, "once", -1, flags!(WRITE NOSCRIPT BLOCKING MOVABLEKEYS), idempotent_retries::once)
-        .level(6)
-        .blocks(idempotent_retries::inner_may_block)
-        .props(props!(NEEDS_OWNER LARGE_REPLY))
-        .nested(Nested::Once)
-        .since("9.0.0")
-        .complexity("That of the command")
-        .summary("Carries a command out once, however often it is sent; alone it begins a session.")
-        .arguments(&[block(
-            "call",
-            &[
-                arg("session", "integer"),
-                arg("number", "integer"),
-                arg("command", "string"),
-                arg("arg", "string").optional().multiple(),
-            ],
-        )
-        .optional()])
-        .note("Quorate extension: see [idempotent retries](../guides/idempotent-retries.md)."),
-    write(TRANSACTIONS, "oncerestore", 5, flags!(WRITE DENYOOM), idempotent_retries::restore_request)
-        .level(8)
-        .categories(categories!(TRANSACTION DANGEROUS))
-        .props(props!(STORES_MUCH))
-        .since("9.0.0")
-        .summary("Records a ONCE request of a lost timeline, and reports whether it is new.")
-        .arguments(&[
+    write(
+        TRANSACTIONS,
+        "once",
+        -1,
+        flags!(WRITE NOSCRIPT BLOCKING MOVABLEKEYS),
+        Effects::IMPLICIT,
+        idempotent_retries::once,
+    )
+    .level(6)
+    .blocks(idempotent_retries::inner_may_block)
+    .props(props!(NEEDS_OWNER LARGE_REPLY))
+    .nested(Nested::Once)
+    .since("9.0.0")
+    .complexity("That of the command")
+    .summary("Carries a command out once, however often it is sent; alone it begins a session.")
+    .arguments(&[block(
+        "call",
+        &[
             arg("session", "integer"),
             arg("number", "integer"),
-            arg("user", "string"),
-            arg("hash", "string"),
-        ])
-        .note("Quorate extension: see [lost writes](../operations/lost-writes.md)."),
+            arg("command", "string"),
+            arg("arg", "string").optional().multiple(),
+        ],
+    )
+    .optional()])
+    .note("Quorate extension: see [idempotent retries](../guides/idempotent-retries.md)."),
+    write(
+        TRANSACTIONS,
+        "oncerestore",
+        5,
+        flags!(WRITE DENYOOM),
+        Effects::VALUE,
+        idempotent_retries::restore_request,
+    )
+    .level(8)
+    .categories(categories!(TRANSACTION DANGEROUS))
+    .props(props!(STORES_MUCH))
+    .since("9.0.0")
+    .summary("Records a ONCE request of a lost timeline, and reports whether it is new.")
+    .arguments(&[
+        arg("session", "integer"),
+        arg("number", "integer"),
+        arg("user", "string"),
+        arg("hash", "string"),
+    ])
+    .note("Quorate extension: see [lost writes](../operations/lost-writes.md)."),
     session(TRANSACTIONS, "discard", 1, flags!(NOSCRIPT LOADING STALE FAST ALLOW_BUSY))
         .props(props!(NOT_QUEUED))
         .control(Control::Discard)

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_env::{Env, Op};
-use quorate_keyspace::lost_writes::Effects;
+use quorate_keyspace::lost_writes::Commands;
 use quorate_resp::encode_command;
 
 /// How much is written at once.
@@ -36,7 +36,7 @@ impl<'a> CommandFile<'a> {
     }
 
     /// Adds writes. Each is a transaction if it has several commands, or with `in_transactions`.
-    pub(super) fn add_all(&mut self, writes: Vec<Effects>, in_transactions: bool) -> io::Result<()> {
+    pub(super) fn add_all(&mut self, writes: Vec<Commands>, in_transactions: bool) -> io::Result<()> {
         for commands in writes {
             let is_transaction = (in_transactions || commands.len() > 1)
                 && commands.len() <= TRANSACTION_COMMANDS_MAX

@@ -6,7 +6,7 @@ use std::path::Path;
 use quorate_env::{Env, clock};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch::BatchReader;
-use quorate_keyspace::lost_writes::{Effects, LostWrites, untranslated};
+use quorate_keyspace::lost_writes::{Commands, LostWrites, untranslated};
 use quorate_keyspace::{DATABASES_DEFAULT, Keyspace, NoHost};
 use quorate_log::{Entry, IndexTerm, Log, Recovery, SalvagedEntry, salvage};
 
@@ -147,7 +147,7 @@ fn batch_of(entry: &Entry) -> Option<&[u8]> {
 }
 
 /// The clients' commands in an entry, whether or not they had an effect.
-fn commands_of(entry: &Entry) -> Vec<Effects> {
+fn commands_of(entry: &Entry) -> Vec<Commands> {
     let Some(Ok((_, mut reader))) = batch_of(entry).map(BatchReader::new) else { return Vec::new() };
     let elements = std::iter::from_fn(|| Some(untranslated(&reader.next_element().ok()??)));
     elements.filter(|commands| !commands.is_empty()).collect()
