@@ -16,7 +16,6 @@ use quorate_data::types::string::Str;
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
-use super::reply::{Reply, ReplyKind};
 use crate::state::access_set::AllKeys;
 use crate::state::blocked_clients::{BLOCKED_BYTES_MAX, BlockRequest};
 use crate::state::database::Database;
@@ -74,7 +73,7 @@ impl LookupStats {
         }
     }
 
-    fn clear(&self) {
+    pub(super) fn clear(&self) {
         self.hits.set(0);
         self.misses.set(0);
         self.last.set(None);
@@ -233,17 +232,6 @@ impl<'a> ReadCtx<'a> {
             first_key_hash,
             lookups,
         }
-    }
-
-    /// Calls a read handler. Every path does so here, so that a large reply is measured before it is built (R203).
-    #[inline]
-    pub(crate) fn call(&self, handler: super::ReadFn, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-        reply.measured(ReplyKind::Read, |reply, is_repeated| {
-            if is_repeated {
-                self.lookups.clear();
-            }
-            handler(self, reply)
-        })
     }
 
     /// Sets the user that the command runs as.

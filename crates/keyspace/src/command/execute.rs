@@ -1,16 +1,15 @@
-//! Executes one command: resolves it, checks admission, calls the handler, and rolls the reply back on an error.
+//! Executes one command: resolves it, checks admission, invokes it, and reports it to the statistics.
 
 use quorate_data::error::CommandError;
 use quorate_inject::{Bug, is_injected};
 
-use super::panic_isolation::{INTERNAL_ERROR, contain, panic_if_injected};
+use super::invoke::{Call, Executed, Source};
 use super::permissions::Denied;
 use crate::command::admission::{Refusal, Route, SESSION_ONLY};
-use crate::command::context::{LookupStats, ReadCtx, WriteCtx};
+use crate::command::context::ReadCtx;
 use crate::command::meter::{CallContext, Meter};
 use crate::command::reply::Reply;
-use crate::command::{self, Categories, Command, Flags, Handler};
-use crate::state::blocked_clients::BlockRequest;
+use crate::command::{self, Categories, Command, Flags};
 use crate::state::database::Database;
 use crate::state::keyspace::Keyspace;
 use crate::state::users::DEFAULT_USER;
@@ -23,15 +22,6 @@ pub enum ReadOutcome {
     /// Nothing is written: the reply depends on whether a key with this expiry time (Unix milliseconds) still exists. Commit an entry with
     /// that time or a later one, then read again (R2).
     NeedsTime(u64),
-}
-
-/// What an executed command asks of the apply loop.
-#[derive(Debug, Default)]
-pub(crate) struct Executed {
-    /// How long every replica must sleep, in milliseconds.
-    pub(crate) sleep_ms: u64,
-    /// Set if the command blocks.
-    pub(crate) wait: Option<BlockRequest>,
 }
 
 /// Replies to a command that is not admitted, and reports it to the command statistics and the ACL log.
@@ -166,58 +156,21 @@ impl Keyspace {
         seed: u64,
         reply: &mut Reply<'_>,
     ) -> ReadOutcome {
-        match command.handler {
-            Handler::Read(handler)
-            | Handler::Connection(handler)
-            | Handler::ReadOrBlock { read: handler, .. } => {
-                let begun = reply.begin();
-                let outcome = self.call_read(handler, (user, db), args, now_ms, seed, true, reply);
-                if outcome == ReadOutcome::Done {
-                    self.track_read(db, command, args, reply);
-                    reply.end(begun, command, args, CallContext::Client, 0);
-                }
-                outcome
-            }
-            Handler::Write(_) | Handler::SessionOrWrite(_) | Handler::Session | Handler::Container => {
-                reply.error(&SESSION_ONLY);
-                ReadOutcome::Done
-            }
-        }
-    }
-
-    fn call_read(
-        &self,
-        handler: command::ReadFn,
-        (user, db): (u64, usize),
-        args: &[&[u8]],
-        now_ms: u64,
-        seed: u64,
-        is_node_local: bool,
-        reply: &mut Reply<'_>,
-    ) -> ReadOutcome {
-        if db >= self.databases() {
-            reply.error(&CommandError::DB_OUT_OF_RANGE);
+        if command.read_handler().is_none() {
+            reply.error(&SESSION_ONLY);
             return ReadOutcome::Done;
         }
-        let mark = reply.mark();
-        let ctx = ReadCtx::new(self, db, args, now_ms, seed).with_user(user);
-        let ctx = if is_node_local { ctx.node_local() } else { ctx };
-        let run = || {
-            panic_if_injected(ctx.arg(1));
-            ctx.call(handler, reply)
-        };
-        let result = contain(run).unwrap_or(Err(INTERNAL_ERROR));
-        if let Some(deadline_ms) = ctx.needs_ms() {
-            reply.rollback(mark);
-            return ReadOutcome::NeedsTime(deadline_ms);
+        let begun = reply.begin();
+        if db >= self.databases() {
+            reply.error(&CommandError::DB_OUT_OF_RANGE);
+        } else {
+            let ctx = ReadCtx::new(self, db, args, now_ms, seed).with_user(user).node_local();
+            if let Some(expiry_ms) = ctx.invoke(command, reply) {
+                return ReadOutcome::NeedsTime(expiry_ms);
+            }
         }
-        if !reply.must_repeat() {
-            self.count_lookups(ctx.lookups(), reply);
-        }
-        if let Err(error) = result {
-            reply.rollback(mark);
-            reply.error(&error);
-        }
+        self.track_read(db, command, args, reply);
+        reply.end(begun, command, args, CallContext::Client, 0);
         ReadOutcome::Done
     }
 
@@ -282,21 +235,8 @@ impl Keyspace {
         self.end_leases_for(command, db, args);
         self.track_read(db, command, args, reply);
         let begun = reply.begin();
-        let mut executed = Executed::default();
-        match command.handler {
-            Handler::Write(handler) | Handler::SessionOrWrite(handler) => {
-                executed = self.call_write((command, handler), db, args, seed, may_block, reply);
-            }
-            Handler::ReadOrBlock { wait, .. } if command.may_block(args) => {
-                executed = self.call_write((command, wait), db, args, seed, may_block, reply);
-            }
-            Handler::Read(handler)
-            | Handler::Connection(handler)
-            | Handler::ReadOrBlock { read: handler, .. } => {
-                self.call_read(handler, (self.caller, db), args, self.time_ms(), seed, false, reply);
-            }
-            Handler::Session | Handler::Container => reply.error(&SESSION_ONLY),
-        }
+        let executed =
+            self.invoke(command, Call { db, args, seed, source: Source::Entry { may_block } }, reply);
         self.flush_captures();
         if executed.wait.is_none() && !self.has_rerouted() {
             reply.end(begun, command, args, context, executed.sleep_ms);
@@ -331,55 +271,5 @@ impl Keyspace {
             keys.filter(|key| self.has_expired_data(db, key, self.time_ms()))
                 .for_each(|key| meter.expired(key));
         }
-    }
-
-    /// Counts hits and misses, only for clients of this node. Other nodes discard the reply.
-    fn count_lookups(&self, lookups: &LookupStats, reply: &Reply<'_>) {
-        let (hits, misses) = lookups.counts();
-        let is_taken = || reply.meter().is_some_and(|meter| meter.takes_lookups(hits, misses));
-        if hits + misses > 0 && reply.has_client() && !is_taken() {
-            self.counters.looked_up(hits, misses);
-        }
-    }
-
-    fn call_write(
-        &mut self,
-        (command, handler): (&'static Command, command::WriteFn),
-        db: usize,
-        args: &[&[u8]],
-        seed: u64,
-        may_block: bool,
-        reply: &mut Reply<'_>,
-    ) -> Executed {
-        let (mark, steps) =
-            (reply.mark(), self.access_set.as_ref().map(|access_set| access_set.running.len()));
-        let executed = contain(|| {
-            self.begin_command();
-            let mut ctx = WriteCtx::new(self, db, args, seed);
-            ctx.allow_blocking(may_block);
-            let result = ctx.call(command, handler, reply);
-            panic_if_injected(ctx.arg(1));
-            let executed = Executed { sleep_ms: ctx.sleep_ms(), wait: ctx.take_wait() };
-            let lookups = std::mem::take(&mut ctx.lookups);
-            self.count_lookups(&lookups, reply);
-            let changed = self.end_command();
-            if let Err(error) = result {
-                assert!(!changed, "a failed command must not change anything: {error}");
-                reply.rollback(mark);
-                reply.error(&error);
-            }
-            executed
-        });
-        executed.unwrap_or_else(|| {
-            self.scripts.running = false;
-            if let (Some(access_set), Some(steps)) = (&mut self.access_set, steps) {
-                access_set.running.truncate(steps);
-            }
-            self.repair_after_panic(db, args);
-            self.end_command();
-            reply.rollback(mark);
-            reply.error(&INTERNAL_ERROR);
-            Executed::default()
-        })
     }
 }

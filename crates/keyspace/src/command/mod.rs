@@ -25,6 +25,7 @@ pub mod table;
 
 pub(crate) mod context;
 pub(crate) mod execute;
+pub(crate) mod invoke;
 pub(crate) mod meter;
 pub(crate) mod reply;
 

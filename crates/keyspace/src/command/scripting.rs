@@ -13,8 +13,9 @@ use quorate_script::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::panic_isolation::{INTERNAL_ERROR, contain, panic_if_injected};
-use super::{node_queries, script_results};
+use super::invoke::{Call, Source};
+use super::panic_isolation::INTERNAL_ERROR;
+use super::script_results;
 use crate::command::admission::{NOT_FROM_SCRIPTS, Route};
 use crate::command::context::{ReadCtx, WriteCtx};
 use crate::command::execute::reject;
@@ -411,43 +412,13 @@ impl<'a> ScriptCalls<'a> {
         self.keyspace.load_from_view(db, args, seed);
         self.keyspace.begin_step();
         self.keyspace.end_leases_for(command, self.db, args);
-        let mark = reply.mark();
-        let run = || match command.handler {
-            Handler::Write(handler) | Handler::SessionOrWrite(handler) => {
-                self.kind = ReplyKind::Write;
-                let mut ctx = WriteCtx::new(self.keyspace, self.db, args, seed);
-                let result = ctx.call(command, handler, reply);
-                panic_if_injected(ctx.arg(1));
-                self.sleep_ms += ctx.sleep_ms();
-                result
-            }
-            Handler::Read(handler)
-            | Handler::Connection(handler)
-            | Handler::ReadOrBlock { read: handler, .. } => {
-                let now_ms = self.keyspace.time_ms();
-                ReadCtx::new(self.keyspace, self.db, args, now_ms, seed).call(handler, reply)
-            }
-            Handler::Session | Handler::Container => {
-                let now_ms = self.keyspace.time_ms();
-                command.in_scripts.unwrap_or(node_queries::empty)(
-                    &ReadCtx::new(self.keyspace, self.db, args, now_ms, seed),
-                    reply,
-                )
-            }
-        };
-        let result = contain(run).unwrap_or_else(|| {
-            self.keyspace.repair_after_panic(db, args);
-            Err(INTERNAL_ERROR)
-        });
-        match result {
-            Ok(()) if command.control == Control::Select => {
-                self.db = super::connection::parse_db(args[1], self.keyspace.databases()).unwrap_or(self.db);
-            }
-            Ok(()) => {}
-            Err(error) => {
-                reply.rollback(mark);
-                reply.error(&error);
-            }
+        if matches!(command.handler, Handler::Write(_) | Handler::SessionOrWrite(_)) {
+            self.kind = ReplyKind::Write;
+        }
+        self.sleep_ms +=
+            self.keyspace.invoke(command, Call { db, args, seed, source: Source::Command }, reply).sleep_ms;
+        if command.control == Control::Select {
+            self.db = super::connection::parse_db(args[1], self.keyspace.databases()).unwrap_or(db);
         }
         self.keyspace.end_step(db, args, seed);
     }

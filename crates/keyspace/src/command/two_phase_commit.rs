@@ -12,12 +12,12 @@ use quorate_data::error::CommandError;
 use quorate_data::number::parse_i64;
 use quorate_inject::{Bug, is_injected};
 
-use super::context::{ReadCtx, WriteCtx};
-use super::panic_isolation::contain;
+use super::context::WriteCtx;
+use super::invoke::{Call, Source};
 use super::participant::{Step, take_step};
 use super::reply::Reply;
 use super::shared_locks::commit_order;
-use super::{Flags, Handler, resolve_logged};
+use super::{Flags, resolve_logged};
 use crate::state::keyspace::Keyspace;
 use crate::state::txn_locks::{CommitRecord, LockScope, TxnId};
 use crate::state::users::NODE_USER;
@@ -201,18 +201,11 @@ impl Keyspace {
             self.end_leases_for(command, step.db, &step.args);
             let reply = &mut Reply::discard().bounded(self.level());
             // Errors are ignored: a failed command changes nothing, here as in the workspace.
-            let run = || match command.handler {
-                Handler::Write(handler) | Handler::SessionOrWrite(handler) => {
-                    WriteCtx::new(self, step.db, &step.args, step.seed).call(command, handler, reply)
-                }
-                Handler::Read(handler) | Handler::ReadOrBlock { read: handler, .. } => {
-                    handler(&ReadCtx::new(self, step.db, &step.args, time_ms, step.seed), reply)
-                }
-                Handler::Connection(_) | Handler::Session | Handler::Container => Ok(()),
-            };
-            if contain(run).is_none() {
-                self.repair_after_panic(step.db, &step.args);
-            }
+            self.invoke(
+                command,
+                Call { db: step.db, args: &step.args, seed: step.seed, source: Source::Command },
+                reply,
+            );
             self.flush_captures();
             self.meta.last_token = self.meta.last_token.max(last_token);
         }

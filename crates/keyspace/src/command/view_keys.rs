@@ -6,7 +6,6 @@ use quorate_data::error::CommandError;
 use scoped_tls_hkt::scoped_thread_local;
 
 use super::context::ReadCtx;
-use super::panic_isolation::contain;
 use super::reply::Reply;
 use super::{Categories, Command, Flags, Handler, KeyFlags, Props, resolve_logged};
 use crate::state::keyspace::Keyspace;
@@ -95,12 +94,9 @@ impl Source<'_> {
         }
         // A trial shows which keys the command looks up. SORT needs the most: one for BY, one for GET, and one that finds nothing new.
         loop {
-            let (ctx, reply) = (ReadCtx::new(into, db, args, into.time_ms(), seed), &mut Reply::discard());
-            let _ = contain(|| match command.handler {
-                Handler::Read(read) | Handler::ReadOrBlock { read, .. } => read(&ctx, reply),
-                Handler::Session => command.in_scripts.map_or(Ok(()), |read| read(&ctx, reply)),
-                _ => Ok(()),
-            });
+            if !matches!(command.handler, Handler::Connection(_)) {
+                ReadCtx::new(into, db, args, into.time_ms(), seed).dry_run(command, &mut Reply::discard());
+            }
             let (keys, needs_all) = take_lookups(into);
             if needs_all.is_some() {
                 return self.load_all(into);

@@ -3,18 +3,16 @@
 use super::batch::Step;
 use crate::command::admission::Route;
 use crate::command::context::ReadCtx;
-use crate::command::panic_isolation::contain;
 use crate::command::reply::Reply;
-use crate::command::{self, Command, Handler, ReadFn};
+use crate::command::{self, Command, Handler};
 use crate::state::keyspace::Keyspace;
 
 impl Keyspace {
-    /// The command and the handler of a step that only reads.
-    pub(super) fn read_of(&self, step: &Step<'_>) -> Option<(&'static Command, ReadFn)> {
+    /// The command of a step that only reads.
+    pub(super) fn read_of(&self, step: &Step<'_>) -> Option<&'static Command> {
         let Step::Command { args, .. } = step else { return None };
         let command = command::resolve_logged(args, self.level()).ok()?;
-        let (Handler::Read(read) | Handler::Connection(read)) = command.handler else { return None };
-        Some((command, read))
+        matches!(command.handler, Handler::Read(_) | Handler::Connection(_)).then_some(command)
     }
 
     /// Reserves memory for the replies to these steps, each with its seed, up to the first that is not a read. Returns their number.
@@ -26,7 +24,7 @@ impl Keyspace {
     ) -> usize {
         let mut reads = Vec::new();
         for (step, seed) in steps {
-            let (Step::Command { db, args }, Some((command, read))) = (step, self.read_of(step)) else {
+            let (Step::Command { db, args }, Some(command)) = (step, self.read_of(step)) else {
                 break;
             };
             if *db >= self.databases()
@@ -35,11 +33,11 @@ impl Keyspace {
                 break;
             }
             self.load_from_view(*db, args, seed);
-            reads.push((read, *db, args, seed));
+            reads.push((command, *db, args, seed));
         }
-        reply.reserve_ahead(reads.iter().map(|&(read, db, args, seed)| {
+        reply.reserve_ahead(reads.iter().map(|&(command, db, args, seed)| {
             let ctx = ReadCtx::new(self, db, args, self.time_ms(), seed);
-            move |reply: &mut Reply<'_>| drop(contain(|| read(&ctx, reply)))
+            move |reply: &mut Reply<'_>| ctx.dry_run(command, reply)
         }));
         reads.len()
     }

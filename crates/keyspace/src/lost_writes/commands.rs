@@ -8,9 +8,8 @@ use quorate_resp::encode_command;
 use super::Commands;
 use super::guard::Guard;
 use crate::command::context::WriteCtx;
-use crate::command::reply::Reply;
 use crate::command::routing::unwrap_once;
-use crate::command::{Change, Command, Effects, Nested, Props, Repeat, WriteFn, named};
+use crate::command::{Change, Command, Effects, Nested, Props, Repeat, named};
 use crate::entry::batch::{Element, Step};
 use crate::state::deferred_effects::{DbKey, Mark};
 use crate::state::keyspace::{DATABASES_SETTING, Keyspace};
@@ -32,8 +31,7 @@ impl WriteCtx<'_> {
     pub(crate) fn call_lost(
         &mut self,
         command: &'static Command,
-        handler: WriteFn,
-        reply: &mut Reply<'_>,
+        run: impl FnOnce(&mut Self) -> Result<(), CommandError>,
     ) -> Result<(), CommandError> {
         let (name, effects, db, args) = (command.name, &command.effects, self.db(), self.args);
         let (repeat, change) = (effects.lost, effects.change);
@@ -64,8 +62,7 @@ impl WriteCtx<'_> {
             });
         }
         let mut cause = Cause { name, effects, repeat, db, args, random: self.random() };
-        let result =
-            if command.is_script() { self.call_lost_script(handler, reply) } else { handler(self, reply) };
+        let result = if command.is_script() { self.call_lost_script(run) } else { run(self) };
         self.keyspace.with_journal(|keyspace, journal| {
             if repeat == Repeat::Elements && is_injected(Bug::LostWritesOmitEffects) {
                 journal.touched.clear();
@@ -88,10 +85,13 @@ impl WriteCtx<'_> {
         result
     }
 
-    fn call_lost_script(&mut self, handler: WriteFn, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    fn call_lost_script(
+        &mut self,
+        run: impl FnOnce(&mut Self) -> Result<(), CommandError>,
+    ) -> Result<(), CommandError> {
         let transaction = self.keyspace.begin_lost_transaction();
         self.keyspace.with_journal(|_, journal| journal.deferred().in_script = true);
-        let result = handler(self, reply);
+        let result = run(self);
         self.keyspace.with_journal(|_, journal| {
             journal.deferred().in_script = false;
             journal.deferred().counters.clear();

@@ -15,9 +15,8 @@ use quorate_inject::{Bug, is_injected};
 use super::full_sync::has_stream_settings;
 use super::streams;
 use crate::command::context::WriteCtx;
-use crate::command::reply::Reply;
 use crate::command::routing::keys_of;
-use crate::command::{Change, Command, Effects, Group, Psync, WriteFn};
+use crate::command::{Change, Command, Effects, Group, Psync};
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::psync_journal::{Journal, OldKey, is_quorate_only};
 use crate::state::table::Record;
@@ -39,57 +38,12 @@ struct Cause<'a> {
 }
 
 impl WriteCtx<'_> {
-    /// Calls the handler of the command, and records its effect for Redis replicas and other regions, and its author for the history.
-    #[inline(always)]
-    pub(crate) fn call(
-        &mut self,
-        command: &'static Command,
-        handler: WriteFn,
-        reply: &mut Reply<'_>,
-    ) -> Result<(), CommandError> {
-        if self.keyspace.capture_count() > 0 {
-            self.check_origins()?;
-        }
-        if self.keyspace.scans.is_idle() {
-            handler(self, reply)
-        } else {
-            self.call_recorded(command, handler, reply)
-        }
-    }
-
-    #[inline(never)]
-    fn call_recorded(
-        &mut self,
-        command: &'static Command,
-        handler: WriteFn,
-        reply: &mut Reply<'_>,
-    ) -> Result<(), CommandError> {
-        if let Some(history) = &mut self.keyspace.scans.history {
-            history.begin_command(self.keyspace.caller, self.args);
-        }
-        let mut call = |ctx: &mut Self| match &ctx.keyspace.scans.journal {
-            None => handler(ctx, reply),
-            Some(journal) if journal.deferred.is_some() => ctx.call_lost(command, handler, reply),
-            Some(_) => ctx.call_journaled(command, handler, reply),
-        };
-        let result = if self.keyspace.scans.regions.is_some() {
-            self.call_in_region(command, call)
-        } else {
-            call(self)
-        };
-        if let Some(history) = &mut self.keyspace.scans.history {
-            history.end_command();
-        }
-        self.keyspace.bound_memory(self.args);
-        result
-    }
-
+    /// Runs a command, and records its effect for Redis replicas.
     #[cold]
-    fn call_journaled(
+    pub(crate) fn call_journaled(
         &mut self,
         command: &'static Command,
-        handler: WriteFn,
-        reply: &mut Reply<'_>,
+        run: impl FnOnce(&mut Self) -> Result<(), CommandError>,
     ) -> Result<(), CommandError> {
         let effects = &command.effects;
         let translation = match effects.psync {
@@ -109,7 +63,7 @@ impl WriteCtx<'_> {
             journal.keeps_values = translation.needs_old_value();
         }
         let mut cause = Cause { effects, translation, db: self.db(), args: self.args, random: self.random() };
-        let result = handler(self, reply);
+        let result = run(self);
         self.keyspace.put_touched(&mut cause);
         result
     }

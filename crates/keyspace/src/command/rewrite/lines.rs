@@ -5,24 +5,11 @@ use quorate_data::value::Value;
 
 use super::ExecutedCommand;
 use crate::command::context::WriteCtx;
-use crate::command::reply::Reply;
-use crate::command::{self, FindKeys, Handler, KeyPositions, Split};
+use crate::command::{FindKeys, KeyPositions, Split};
 use crate::state::events::KeyspaceEvent;
 use crate::state::keyspace::Keyspace;
 
 impl WriteCtx<'_> {
-    /// Executes part of the current command as a single-key write that cannot fail. A handler that uses this must make all its changes this
-    /// way: if its keys are in several shards, these lines become its steps.
-    pub(in crate::command) fn run_part(&mut self, line: &[&[u8]]) {
-        let Some(Handler::Write(handler)) = command::lookup(line[0]).map(|command| &command.handler) else {
-            unreachable!("a part of a command must be a write command")
-        };
-        let db = self.db();
-        handler(&mut WriteCtx::new(self.keyspace, db, line, 0), &mut Reply::discard())
-            .expect("the handler has validated types and arguments");
-        self.record_part(line[1], line);
-    }
-
     /// Records a command line for a part that the handler has already executed.
     pub(in crate::command) fn record_part(&mut self, key: &[u8], line: &[&[u8]]) {
         if let Some(access_set) = &mut self.keyspace.access_set {

@@ -191,6 +191,15 @@ impl Command {
         all
     }
 
+    /// The handler that answers it without a change or a wait.
+    #[inline]
+    pub(crate) fn read_handler(&self) -> Option<ReadFn> {
+        match self.handler {
+            Handler::Read(read) | Handler::Connection(read) | Handler::ReadOrBlock { read, .. } => Some(read),
+            Handler::Write(_) | Handler::SessionOrWrite(_) | Handler::Session | Handler::Container => None,
+        }
+    }
+
     /// Whether it changes the state, and therefore goes through the log.
     #[must_use]
     pub fn is_write(&self) -> bool {
