@@ -11,6 +11,26 @@ use crate::{
     },
 };
 
+/// What one element of a collection, or one key of a database, counts for in script steps.
+pub const ELEMENT_STEPS: u64 = 20;
+/// This many bytes of a string count as one step.
+const BYTES_PER_STEP: u64 = 16;
+
+/// The properties that every type states. There is no default.
+#[derive(Clone, Copy, Debug)]
+pub struct TypeInfo {
+    /// The name that `TYPE` reports.
+    pub name: &'static str,
+    /// Redis has the type, so a Redis replica gets such a key.
+    pub exists_in_redis: bool,
+    /// A value is cheap to copy and has no state outside its record, so commands on it may run speculatively.
+    pub can_speculate: bool,
+    /// Each change emits an event, so change data capture may include the value.
+    pub is_captured: bool,
+    /// Eviction may remove such a key (R68).
+    pub is_evictable: bool,
+}
+
 /// The value of a key.
 #[derive(Clone, Debug)]
 pub enum Value {
@@ -68,18 +88,31 @@ impl Value {
     as_type!(as_stream, as_stream_mut, Stream, Stream, "stream");
     as_type!(as_queue, as_queue_mut, Queue, Queue, "job queue");
 
-    /// The name that `TYPE` reports.
+    /// The properties of its type.
+    #[inline]
     #[must_use]
-    pub fn type_name(&self) -> &'static str {
+    pub fn info(&self) -> TypeInfo {
+        let (name, exists_in_redis, can_speculate, is_captured, is_evictable) = match self {
+            Self::String(_) => ("string", true, true, true, true),
+            Self::List(_) => ("list", true, true, true, true),
+            Self::Set(_) => ("set", true, true, true, true),
+            Self::Hash(_) => ("hash", true, true, true, true),
+            Self::SortedSet(_) => ("zset", true, true, true, true),
+            Self::Stream(_) => ("stream", true, false, true, true),
+            Self::Lock(_) => ("lock", false, false, false, false),
+            Self::Queue(_) => ("queue", false, false, false, false),
+        };
+        TypeInfo { name, exists_in_redis, can_speculate, is_captured, is_evictable }
+    }
+
+    /// The work of visiting the whole value, in script steps. It counts lengths and not memory, which depends on the history of a replica.
+    #[must_use]
+    pub fn steps(&self) -> u64 {
         match self {
-            Self::String(_) => "string",
-            Self::List(_) => "list",
-            Self::Set(_) => "set",
-            Self::Hash(_) => "hash",
-            Self::SortedSet(_) => "zset",
-            Self::Stream(_) => "stream",
-            Self::Lock(_) => "lock",
-            Self::Queue(_) => "queue",
+            Self::String(text) => text.len() as u64 / BYTES_PER_STEP,
+            Self::List(list) => list.len() as u64 * ELEMENT_STEPS,
+            Self::Set(_) | Self::Hash(_) | Self::SortedSet(_) => self.member_count() as u64 * ELEMENT_STEPS,
+            Self::Stream(_) | Self::Lock(_) | Self::Queue(_) => 0,
         }
     }
 

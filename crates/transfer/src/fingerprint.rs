@@ -87,7 +87,7 @@ impl KeyState {
         }
         let config = value.as_stream().ok().and_then(Stream::extra).map(|extra| extra.config);
         Self::Key(Fingerprint {
-            kind: value.type_name(),
+            kind: value.info().name,
             contents_hash: contents_hash(&value),
             member_ttls: deadlines,
             dangling_hash: value.as_stream().map_or(0, dangling_hash),

@@ -217,7 +217,7 @@ fn packed(kind: u8, len: usize) -> Vec<u8> {
 fn decompression_is_limited() {
     let at = |level, kind, len| {
         let payload = with_footer(&packed(kind, len), 11);
-        super::restore(&payload, &rules(), behaviour(level)).map(|value| value.type_name())
+        super::restore(&payload, &rules(), behaviour(level)).map(|value| value.info().name)
     };
     assert_eq!(at(6, kind::STRING, 20 << 20), Ok("string"));
     assert_eq!(at(6, kind::STRING, (512 << 20) + 300), Err(PayloadError::TooLarge));

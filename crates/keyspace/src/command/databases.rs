@@ -146,7 +146,7 @@ fn reply_scan<'a, I: Iterator<Item = (u64, Option<&'a Record>)>>(
     };
     on_parsed();
     let is_wanted = |record: &Record| {
-        type_name.is_none_or(|name| name.eq_ignore_ascii_case(record.value.type_name().as_bytes()))
+        type_name.is_none_or(|name| name.eq_ignore_ascii_case(record.value.info().name.as_bytes()))
             && only_slot.is_none_or(|only| only == slot(record.key.as_bytes()))
             && options.matches(record.key.as_bytes())
     };

@@ -34,7 +34,7 @@ pub(super) fn touch(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), Comm
 
 /// `TYPE key`
 pub(super) fn type_name(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    reply.simple(ctx.peek(ctx.arg(1)).map_or("none", Value::type_name));
+    reply.simple(ctx.peek(ctx.arg(1)).map_or("none", |value| value.info().name));
     Ok(())
 }
 

@@ -452,9 +452,7 @@ impl Keyspace {
         let value = match value {
             Value::String(text) if text.len() > VALUE_BYTES_MAX => return None,
             Value::String(text) => ("value", text.bytes(&mut [0; I64_TEXT_BYTES_MAX]).to_vec()),
-            // They change without an event, so a copy would be out of date unnoticed.
-            Value::Lock(_) | Value::Queue(_) => return None,
-            value if !self.is_worth_dumping(value) => return None,
+            value if !value.info().is_captured || !self.is_worth_dumping(value) => return None,
             _ => ("dump", self.dump(db, key)?.1),
         };
         Some(value).filter(|(_, bytes)| bytes.len() <= VALUE_BYTES_MAX)

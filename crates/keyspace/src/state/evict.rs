@@ -296,7 +296,7 @@ fn sample<'a>(
 /// (R68).
 fn is_evictable(record: &&Record) -> bool {
     match &record.value {
-        Value::Lock(_) | Value::Queue(_) => is_injected(Bug::LocksAreEvicted),
+        value if !value.info().is_evictable => is_injected(Bug::LocksAreEvicted),
         Value::Stream(stream) => stream.group_count() == 0,
         _ => true,
     }

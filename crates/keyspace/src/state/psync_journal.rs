@@ -69,7 +69,7 @@ pub(crate) struct Journal {
 
 /// Whether Redis has no such type.
 pub(crate) fn is_quorate_only(value: &Value) -> bool {
-    matches!(value, Value::Lock(_) | Value::Queue(_))
+    !value.info().exists_in_redis
 }
 
 impl Journal {

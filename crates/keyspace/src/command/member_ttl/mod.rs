@@ -69,7 +69,7 @@ pub(super) const SORTEDSET: MemberType = MemberType {
 
 impl MemberType {
     fn check_type<'a>(&self, value: Option<&'a Value>) -> Result<Option<&'a Value>, CommandError> {
-        if value.is_none_or(|value| value.type_name() == self.type_name) {
+        if value.is_none_or(|value| value.info().name == self.type_name) {
             Ok(value)
         } else {
             Err(CommandError::WRONG_TYPE)

@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
-use quorate_data::value::Value;
+use quorate_data::value::ELEMENT_STEPS;
 
 use crate::command::admission::{audit_line, is_audited};
 use crate::command::meter::{CallContext, FinishedCommand, Meter};
@@ -14,10 +14,6 @@ use crate::state::keyspace::Keyspace;
 use crate::state::reports::{Calls, Report, Reports};
 use crate::state::users::Name;
 
-/// What one element of a collection, or one key of a database, counts for in script steps.
-const ELEMENT_STEPS: u64 = 20;
-/// This many bytes of a string count as one step.
-const BYTES_PER_STEP: u64 = 16;
 /// The most bytes of a command line in an audit record.
 const AUDIT_LINE_BYTES_MAX: usize = 64 << 10;
 /// The most bytes of a key in a report.
@@ -64,22 +60,13 @@ impl JobMeter {
         let steps = |((db, key), uses): (&Scope, &u64)| {
             let steps = match key {
                 Some(key) => {
-                    keyspace.live(*db, keyspace.hash(key), key).map_or(0, |record| steps_of(&record.value))
+                    keyspace.live(*db, keyspace.hash(key), key).map_or(0, |record| record.value.steps())
                 }
                 None => keyspace.databases[*db].table.len() as u64 * ELEMENT_STEPS,
             };
             steps.saturating_mul(*uses)
         };
         self.uses.borrow().iter().map(steps).fold(0, u64::saturating_add)
-    }
-}
-
-/// Counts lengths and not memory, which depends on the history of a replica.
-fn steps_of(value: &Value) -> u64 {
-    match value {
-        Value::String(text) => text.len() as u64 / BYTES_PER_STEP,
-        Value::List(list) => list.len() as u64 * ELEMENT_STEPS,
-        value => value.member_count() as u64 * ELEMENT_STEPS,
     }
 }
 

@@ -164,8 +164,7 @@ impl Speculation<'_, '_> {
 fn is_plain(value: &Value) -> bool {
     match value {
         Value::String(string) => string.len() <= STRING_BYTES_MAX,
-        Value::Stream(_) | Value::Lock(_) | Value::Queue(_) => false,
-        _ => value.expirations().is_none(),
+        _ => value.info().can_speculate && value.expirations().is_none(),
     }
 }
 

@@ -125,7 +125,7 @@ pub(crate) fn stream_id(bytes: &[u8]) -> Option<StreamId> {
 
 /// The DUMP payload of a value, if Redis has its type.
 pub(crate) fn dump(value: &Value) -> Option<Vec<u8>> {
-    (!matches!(value, Value::Lock(_) | Value::Queue(_))).then(|| rdb::dump(value, Version::V11))
+    value.info().exists_in_redis.then(|| rdb::dump(value, Version::V11))
 }
 
 impl Effect {
