@@ -29,7 +29,7 @@
 //!
 //! # Writing a command
 //!
-//! Add a row to `command/table.rs` and a handler to the file of its data type:
+//! Add a row to `command/table/mod.rs` and a handler to the file of its data type:
 //!
 //! ```ignore
 //! pub(super) fn strlen(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
@@ -70,11 +70,11 @@ pub const STACK_BYTES: usize = 16 << 20;
 pub use quorate_data::{error::CommandError, glob, level, number, random::Random, rdb, value::Value};
 pub use quorate_script::{LogLevel, LogLine};
 
-pub use self::command::context::{ReadCtx, WriteCtx};
-pub use self::command::dump::DumpedKey;
-pub use self::command::execute::ReadOutcome;
-pub use self::command::meter::{CallContext, FinishedCommand, Meter};
-pub use self::command::recorded_reply::{RecordedReply, ReplyFormat};
+pub use self::command::generic::dump::DumpedKey;
+pub use self::command::invoke::context::{ReadCtx, WriteCtx};
+pub use self::command::invoke::execute::ReadOutcome;
+pub use self::command::invoke::meter::{CallContext, FinishedCommand, Meter};
+pub use self::command::reply::recorded_reply::{RecordedReply, ReplyFormat};
 pub use self::command::reply::{
     CommandStart, DeferredLength, Mark, NO_MEMORY_FOR_REPLY, REFUSABLE_BYTES, REPLY_TOO_LARGE, Reply,
     ReplyKind, ReplyMemory, Reservation,
@@ -95,13 +95,13 @@ pub use self::state::keyspace::{
 pub use self::state::reports::{Calls, Report, Reported};
 pub use self::state::settings::Settings;
 pub use self::state::slot::{SLOTS, shard, slot};
-pub use command::databases::flush_options;
-pub use command::node_queries::slowlog_count;
-pub use command::panic_isolation::{INTERNAL_ERROR, contain, is_contained};
-pub use command::participant::{Step, put_step, take_step};
+pub use command::generic::databases::flush_options;
+pub use command::internal::participant::{Step, put_step, take_step};
+pub use command::internal::shared_locks::may_share_locks;
+pub use command::internal::slot_migration::{ChunkError, MigrationChunk};
+pub use command::invoke::panic_isolation::{INTERNAL_ERROR, contain, is_contained};
 pub use command::routing::{ShardSet, keys_of};
-pub use command::shared_locks::may_share_locks;
-pub use command::slot_migration::{ChunkError, MigrationChunk};
+pub use command::scripts::node_queries::slowlog_count;
 pub use entry::parallel::{ParallelRead, RUN_MAX, Workers};
 pub use entry::prefetch::KeyName;
 pub use entry::timers::{JobStatus, QueueStats};

@@ -4,7 +4,9 @@ use std::sync::LazyLock;
 
 use quorate_data::{error::CommandError, level::Behaviour};
 
-use super::{Command, Control, Props, compatibility::not_implemented, debug, table};
+use super::compatibility::not_implemented;
+use super::server::debug;
+use super::{Command, Control, Props, table};
 
 /// The size of the index. At most half of the buckets are used.
 const BUCKETS: usize = 1024;

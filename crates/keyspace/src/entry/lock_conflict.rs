@@ -10,11 +10,11 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use super::apply::{Host, NoHost};
 use super::batch::{Element, Header, Step};
+use crate::command::internal::shared_locks::may_share_locks;
 use crate::command::reply::Reply;
 use crate::command::routing::{
     ShardSet, changes_shared_state, keys_of, resolve_any, unwrap_once, uses_undeclared_keys,
 };
-use crate::command::shared_locks::may_share_locks;
 use crate::state::blocked_clients::BlockedId;
 use crate::state::keyspace::Keyspace;
 use crate::state::slot_map::SlotMap;

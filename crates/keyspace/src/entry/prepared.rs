@@ -5,9 +5,9 @@ use smallvec::SmallVec;
 
 use super::apply::Host;
 use super::batch::{BatchReader, Element, Header};
+use crate::command::internal::shared_locks::may_share_locks;
 use crate::command::reply::Reply;
 use crate::command::resolve_logged;
-use crate::command::shared_locks::may_share_locks;
 use crate::state::key::KnownHash;
 use crate::state::keyspace::Keyspace;
 use crate::state::shared_locks::fingerprint;

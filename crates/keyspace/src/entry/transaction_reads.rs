@@ -2,7 +2,7 @@
 
 use super::batch::Step;
 use crate::command::admission::Route;
-use crate::command::context::ReadCtx;
+use crate::command::invoke::context::ReadCtx;
 use crate::command::reply::Reply;
 use crate::command::{self, Command, Handler};
 use crate::state::keyspace::Keyspace;

@@ -3,7 +3,7 @@
 use quorate_data::number::parse_i64;
 
 use super::batch::{BatchReader, Element, elements};
-use crate::command::participant::take_step;
+use crate::command::internal::participant::take_step;
 use crate::command::resolve_logged;
 use crate::state::keyspace::Keyspace;
 use crate::state::locked_keys::ParticipantWrites;

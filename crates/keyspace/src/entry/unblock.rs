@@ -7,7 +7,7 @@ use quorate_data::random::Random;
 use super::apply::{Host, Replies};
 use super::batch::{Args, BatchBuilder, Element};
 use super::fetch::{ServeDecision, SetAside};
-use crate::command::meter::CallContext;
+use crate::command::invoke::meter::CallContext;
 use crate::command::reply::Reply;
 use crate::command::resolve_logged;
 use crate::command::routing::{keys_of, resolve_any};

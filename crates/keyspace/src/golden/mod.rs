@@ -5,12 +5,11 @@ use quorate_resp::Protocol;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::command::admission::{is_audited, redacted_args};
+use crate::command::invoke::speculation::uses_only_its_keys;
+use crate::command::invoke::view_keys::has_undeclared_keys;
 use crate::command::routing::{script_of, uses_undeclared_keys};
-use crate::command::speculation::uses_only_its_keys;
-use crate::command::view_keys::has_undeclared_keys;
-use crate::command::{
-    Command, Effects, Flags, Props, Region, flags_by_arguments, introspect, is_lease_command, table,
-};
+use crate::command::server::introspect;
+use crate::command::{Command, Effects, Flags, Props, Region, flags_by_arguments, is_lease_command, table};
 use crate::entry::growth::may_store_much;
 use crate::{Reply, SlotMap, may_share_locks};
 

@@ -7,7 +7,7 @@ use quorate_resp::encode_command;
 
 use super::Commands;
 use super::guard::Guard;
-use crate::command::context::WriteCtx;
+use crate::command::invoke::context::WriteCtx;
 use crate::command::routing::unwrap_once;
 use crate::command::{Change, Command, Effects, Nested, Props, Repeat, named};
 use crate::entry::batch::{Element, Step};

@@ -1,7 +1,7 @@
 //! Skips a ONCE request that its client has retried at the target.
 
 use super::guard::{FUNCTION_START, Guard, SCRIPT_START};
-use crate::command::idempotent_retries::{REPLY_LOST, parse_result};
+use crate::command::patterns::idempotent_retries::{REPLY_LOST, parse_result};
 use crate::command::{Props, named};
 use crate::entry::batch::Step;
 use crate::state::deferred_effects::{Condition, LostRequest, Mark};

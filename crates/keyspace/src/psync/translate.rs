@@ -14,7 +14,7 @@ use quorate_inject::{Bug, is_injected};
 
 use super::full_sync::has_stream_settings;
 use super::streams;
-use crate::command::context::WriteCtx;
+use crate::command::invoke::context::WriteCtx;
 use crate::command::routing::keys_of;
 use crate::command::{Change, Command, Effects, Group, Psync};
 use crate::state::keyspace::{Keyspace, is_past};

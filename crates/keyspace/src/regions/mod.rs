@@ -27,7 +27,7 @@ mod translate;
 use quorate_data::error::CommandError;
 use serde::{Deserialize, Serialize};
 
-use crate::command::context::WriteCtx;
+use crate::command::invoke::context::WriteCtx;
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::changeset::{from_bytes, to_bytes};
 

@@ -4,7 +4,7 @@ use quorate_data::error::CommandError;
 use smallvec::SmallVec;
 
 use super::translate::Cause;
-use crate::command::context::WriteCtx;
+use crate::command::invoke::context::WriteCtx;
 use crate::command::{Command, Region};
 use crate::state::key::Key;
 use crate::state::keyspace::Keyspace;

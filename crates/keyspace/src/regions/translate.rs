@@ -14,7 +14,7 @@ use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 use smallvec::SmallVec;
 
-use crate::command::bitmaps::field::written_bits;
+use crate::command::types::bitmaps::field::written_bits;
 use crate::command::{Change, Effects, Region, score_options};
 use crate::psync::translate::removed_range;
 use crate::state::contents::put_whole;

@@ -6,7 +6,7 @@
 use quorate_data::value::Value;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::command::participant::{Step, put_step, take_step};
+use crate::command::internal::participant::{Step, put_step, take_step};
 use crate::state::contents::put_whole;
 use crate::state::database::Database;
 use crate::state::keyspace::Keyspace;

@@ -2,7 +2,7 @@
 
 use quorate_data::value::Value;
 
-use crate::command::shared_locks::commit_order;
+use crate::command::internal::shared_locks::commit_order;
 use crate::entry::apply::NoHost;
 use crate::state::keyspace::Keyspace;
 use crate::state::once_sessions::SessionUpdate;

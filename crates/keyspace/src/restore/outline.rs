@@ -5,10 +5,10 @@
 
 use quorate_resp::Protocol;
 
-use crate::command::participant::put_step;
+use crate::command::internal::participant::put_step;
+use crate::command::internal::shared_locks::commit_order;
+use crate::command::internal::two_phase_commit::number;
 use crate::command::reply::Reply;
-use crate::command::shared_locks::commit_order;
-use crate::command::two_phase_commit::number;
 use crate::entry::apply::{Applied, Host};
 use crate::entry::batch::{BatchBuilder, BatchReader, Element, Header};
 use crate::state::keyspace::Keyspace;

@@ -9,10 +9,14 @@
 //! | `nested` | finding the command lines inside a command line |
 //! | `renames` | `rename-command` |
 //! | `secrets` | audited commands, and redaction of secret arguments |
+//! | `client_pause` | which commands CLIENT PAUSE WRITE delays |
+//! | `origins` | protection of write-behind queues |
 //! | `applying` | admission during apply, including out-of-memory rejections |
 
 pub(crate) mod applying;
+pub(crate) mod client_pause;
 mod nested;
+pub(crate) mod origins;
 mod renames;
 mod secrets;
 
@@ -21,7 +25,7 @@ use quorate_data::level::Behaviour;
 use quorate_inject::{Bug, is_injected};
 
 use super::permissions::Denied;
-use crate::command::context::check_blocking_size;
+use crate::command::invoke::context::check_blocking_size;
 use crate::command::lookup::resolve_at;
 use crate::command::{Categories, Change, Command, Control, Flags, Handler, Nested, Props, is_once};
 

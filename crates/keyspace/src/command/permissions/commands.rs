@@ -3,7 +3,7 @@
 use std::sync::LazyLock;
 
 use super::rules::RuleProblem;
-use crate::command::acl::categories_at;
+use crate::command::server::acl::categories_at;
 use crate::command::{Categories, Command, compatibility, lookup, lookup_session_only, subcommand, table};
 use crate::state::users::{Allowed, COMMANDS_MAX, Commands};
 

@@ -10,7 +10,7 @@ use quorate_inject::{Bug, is_injected};
 use quorate_resp::{Protocol, Writer};
 
 use super::{Mark, Out, Reply};
-use crate::command::meter::Meter;
+use crate::command::invoke::meter::Meter;
 
 /// A reply of up to this size needs no reservation. One of unknown size reserves this much at a time.
 pub const REFUSABLE_BYTES: usize = 1 << 20;

@@ -13,7 +13,7 @@ use quorate_data::level::{Behaviour, NEWEST, behaviour};
 
 pub(crate) use self::effects::*;
 pub use self::{docs::*, flags::*, keys::*, props::*};
-use super::context::{ReadCtx, WriteCtx};
+use super::invoke::context::{ReadCtx, WriteCtx};
 use super::reply::Reply;
 
 /// The handler of a read-only command.

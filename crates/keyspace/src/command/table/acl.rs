@@ -1,7 +1,7 @@
 //! Access control.
 
 use super::*;
-use crate::command::acl;
+use crate::command::server::acl;
 
 const ACL: Family = Family::new(Group::Server, categories!(), props!(NOT_PIPELINED));
 

@@ -1,8 +1,8 @@
 //! Bitmaps.
 
 use super::*;
-use crate::command::bitmaps;
 use crate::command::spec::variable_flags;
+use crate::command::types::bitmaps;
 
 const BITMAP: Family = Family::new(Group::Bitmap, categories!(BITMAP), props!(OWN_KEYS_ONLY));
 

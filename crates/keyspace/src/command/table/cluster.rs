@@ -1,7 +1,7 @@
 //! Redis Cluster commands.
 
 use super::*;
-use crate::command::databases;
+use crate::command::generic::databases;
 
 const CLUSTER: Family = Family::new(Group::Cluster, categories!(), props!());
 

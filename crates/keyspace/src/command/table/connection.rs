@@ -1,7 +1,7 @@
 //! Connection commands.
 
 use super::*;
-use crate::command::connection;
+use crate::command::server::connection;
 
 const CONNECTION: Family = Family::new(Group::Connection, categories!(CONNECTION), props!());
 const CLIENT: Family =

@@ -1,7 +1,7 @@
 //! `DEBUG`. Redis has a single command of that name. Here each subcommand has its own record, which `COMMAND` does not list.
 
 use super::*;
-use crate::command::debug;
+use crate::command::server::debug;
 
 const DEBUG: Family = Family::new(Group::Server, categories!(), props!(DEBUG));
 

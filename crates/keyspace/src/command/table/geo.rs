@@ -1,7 +1,7 @@
 //! Geospatial commands.
 
 use super::*;
-use crate::command::geo;
+use crate::command::types::geo;
 
 const GEO: Family = Family::new(Group::Geo, categories!(GEO), props!(OWN_KEYS_ONLY));
 

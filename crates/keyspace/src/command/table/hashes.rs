@@ -1,7 +1,7 @@
 //! Hashes.
 
 use super::*;
-use crate::command::hashes;
+use crate::command::types::hashes;
 
 const HASH: Family = Family::new(Group::Hash, categories!(HASH), props!(OWN_KEYS_ONLY));
 

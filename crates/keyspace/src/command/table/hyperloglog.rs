@@ -1,7 +1,7 @@
 //! HyperLogLog.
 
 use super::*;
-use crate::command::hyperloglog;
+use crate::command::types::hyperloglog;
 
 const HYPERLOGLOG: Family = Family::new(Group::Hyperloglog, categories!(HYPERLOGLOG), props!(OWN_KEYS_ONLY));
 

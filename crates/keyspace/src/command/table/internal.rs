@@ -1,10 +1,11 @@
 //! Internal commands, which only Quorate itself issues.
 
 use super::*;
-use crate::command::{
-    WriteFn, idempotent_retries, internal, migrate, pubsub, rewrite, shared_locks, slot_migration,
-    two_phase_commit,
-};
+use crate::command::WriteFn;
+use crate::command::generic::migrate;
+use crate::command::internal::{self, rewrite, shared_locks, slot_migration, two_phase_commit};
+use crate::command::patterns::idempotent_retries;
+use crate::command::server::pubsub;
 
 const INTERNAL: Family = Family::new(Group::Server, categories!(), props!());
 const PUBSUB: Family = Family::new(Group::Pubsub, categories!(), props!());

@@ -1,7 +1,8 @@
 //! Job queues and sagas.
 
 use super::*;
-use crate::command::{blocking, job_queues};
+use crate::command::patterns::job_queues;
+use crate::command::types::blocking;
 
 const QUEUE: Family = Family::new(Group::Generic, categories!(KEYSPACE QUEUE), props!(NEEDS_HOME));
 

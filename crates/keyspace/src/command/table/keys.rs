@@ -1,7 +1,10 @@
 //! Generic commands on keys of any type, and distributed locks.
 
 use super::*;
-use crate::command::{blocking, databases, dump, keys, locks, migrate, node_queries, object};
+use crate::command::generic::{databases, dump, keys, migrate, object};
+use crate::command::patterns::locks;
+use crate::command::scripts::node_queries;
+use crate::command::types::blocking;
 
 const GENERIC: Family = Family::new(Group::Generic, categories!(KEYSPACE), props!());
 const SERVER: Family = Family::new(Group::Server, categories!(), props!());

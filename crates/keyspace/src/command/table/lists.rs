@@ -1,7 +1,7 @@
 //! Lists.
 
 use super::*;
-use crate::command::lists;
+use crate::command::types::lists;
 
 const LIST: Family = Family::new(Group::List, categories!(LIST), props!(OWN_KEYS_ONLY));
 

@@ -1,7 +1,7 @@
 //! TTLs on fields and members: the same nine commands for each of three types, and those that also read or write values.
 
 use super::*;
-use crate::command::member_ttl;
+use crate::command::types::member_ttl;
 
 const HASH: Family = Family::new(Group::Hash, categories!(HASH), props!(OWN_KEYS_ONLY));
 const SET: Family = Family::new(Group::Set, categories!(SET), props!(OWN_KEYS_ONLY));

@@ -1,7 +1,7 @@
 //! Monitoring commands, and other commands that administration tools expect.
 
 use super::*;
-use crate::command::node_queries;
+use crate::command::scripts::node_queries;
 
 const SERVER: Family = Family::new(Group::Server, categories!(), props!());
 

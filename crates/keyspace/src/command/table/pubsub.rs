@@ -1,7 +1,8 @@
 //! Publish/subscribe.
 
 use super::*;
-use crate::command::{node_queries, pubsub};
+use crate::command::scripts::node_queries;
+use crate::command::server::pubsub;
 
 const PUBSUB: Family = Family::new(Group::Pubsub, categories!(PUBSUB), props!());
 

@@ -1,7 +1,7 @@
 //! Scripts and functions.
 
 use super::*;
-use crate::command::{functions, scripting};
+use crate::command::scripts::{functions, scripting};
 
 const LUA: Family = Family::new(Group::Scripting, categories!(SCRIPTING), props!());
 

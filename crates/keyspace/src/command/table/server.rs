@@ -1,7 +1,9 @@
 //! Server commands.
 
 use super::*;
-use crate::command::{connection, databases, introspect, node_queries};
+use crate::command::generic::databases;
+use crate::command::scripts::node_queries;
+use crate::command::server::{connection, introspect};
 
 const SERVER: Family = Family::new(Group::Server, categories!(), props!());
 const COMMAND: Family = Family::new(Group::Server, categories!(CONNECTION), props!(WHILE_LOADING));

@@ -1,7 +1,7 @@
 //! Sets.
 
 use super::*;
-use crate::command::sets;
+use crate::command::types::sets;
 
 const SET: Family = Family::new(Group::Set, categories!(SET), props!(OWN_KEYS_ONLY));
 

@@ -1,7 +1,7 @@
 //! Sorting.
 
 use super::*;
-use crate::command::sort;
+use crate::command::generic::sort;
 
 const GENERIC: Family = Family::new(
     Group::Generic,

@@ -2,7 +2,7 @@
 
 use super::member_ttl::{EXISTENCE, MEMBERS};
 use super::*;
-use crate::command::{blocking, sorted_sets};
+use crate::command::types::{blocking, sorted_sets};
 
 const ZSET: Family = Family::new(Group::SortedSet, categories!(SORTEDSET), props!(OWN_KEYS_ONLY));
 

@@ -1,8 +1,8 @@
 //! Streams.
 
 use super::*;
-use crate::command::blocking;
-use crate::command::streams::{self, claim, config, delete, groups, info, read, subscribe};
+use crate::command::types::blocking;
+use crate::command::types::streams::{self, claim, config, delete, groups, info, read, subscribe};
 
 const STREAM: Family = Family::new(Group::Stream, categories!(STREAM), props!());
 

@@ -2,8 +2,9 @@
 
 use super::member_ttl::{EXISTENCE, TIME_OR_KEEP};
 use super::*;
+use crate::command::patterns::cache_leases;
 use crate::command::spec::variable_flags;
-use crate::command::{blocking, cache_leases, strings};
+use crate::command::types::{blocking, strings};
 
 const STRING: Family = Family::new(Group::String, categories!(STRING), props!(OWN_KEYS_ONLY));
 

@@ -1,7 +1,7 @@
 //! Transactions.
 
 use super::*;
-use crate::command::idempotent_retries;
+use crate::command::patterns::idempotent_retries;
 
 const TRANSACTIONS: Family = Family::new(Group::Transactions, categories!(TRANSACTION), props!());
 

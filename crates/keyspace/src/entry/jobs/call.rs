@@ -9,8 +9,8 @@ use quorate_resp::Protocol;
 
 use super::meter::JobMeter;
 use crate::command::admission::Refusal;
-use crate::command::meter::{CallContext, Meter};
-use crate::command::participant::put_step;
+use crate::command::internal::participant::put_step;
+use crate::command::invoke::meter::{CallContext, Meter};
 use crate::command::reply::Reply;
 use crate::command::routing::{resolve_any, unwrap_once};
 use crate::entry::lock_conflict::Disposition;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use quorate_data::value::ELEMENT_STEPS;
 
 use crate::command::admission::{audit_line, is_audited};
-use crate::command::meter::{CallContext, FinishedCommand, Meter};
+use crate::command::invoke::meter::{CallContext, FinishedCommand, Meter};
 use crate::command::permissions::Denial;
 use crate::command::routing::resolve_any;
 use crate::command::{Command, Props};

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 
 use super::RUN_MAX;
 use crate::command;
-use crate::command::speculation::uses_only_its_keys;
+use crate::command::invoke::speculation::uses_only_its_keys;
 use crate::entry::batch::{BatchReader, Element, Step};
 use crate::state::keyspace::Keyspace;
 

@@ -5,8 +5,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, PoisonError};
 
 use super::{RUN_BYTES_MAX, Workers};
-use crate::command::execute::ReadOutcome;
-use crate::command::recorded_reply::{RecordedReply, Recorder, ReplyFormat};
+use crate::command::invoke::execute::ReadOutcome;
+use crate::command::reply::recorded_reply::{RecordedReply, Recorder, ReplyFormat};
 use crate::entry::batch::Args;
 use crate::state::keyspace::Keyspace;
 

@@ -12,8 +12,8 @@ use quorate_memory::difference;
 use quorate_script::LogBuffer;
 
 use super::plan::Planned;
-use crate::command::recorded_reply::{RecordedReply, Recorder, ReplyFormat};
 use crate::command::reply::Reply;
+use crate::command::reply::recorded_reply::{RecordedReply, Recorder, ReplyFormat};
 use crate::entry::apply::Host;
 use crate::entry::batch::Header;
 use crate::state::database::Database;

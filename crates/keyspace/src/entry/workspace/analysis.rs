@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use quorate_data::level::{NEWEST, behaviour};
 
-use crate::command::idempotent_retries::RequestId;
-use crate::command::view_keys::has_undeclared_keys;
+use crate::command::invoke::view_keys::has_undeclared_keys;
+use crate::command::patterns::idempotent_retries::RequestId;
 use crate::command::{self, Categories, Nested, is_once};
 use crate::entry::batch::{BatchBuilder, Element, Step};
 use crate::state::slot_map::SlotMap;

@@ -26,7 +26,7 @@ use quorate_script::{LogLine, Sha};
 use super::apply::{Host, NoHost};
 use super::batch::{BatchBuilder, Element, Header, patch_header};
 use super::lock_conflict::{is_internal, lines};
-use crate::command::participant::put_step;
+use crate::command::internal::participant::put_step;
 use crate::command::reply::Reply;
 use crate::command::routing::script_of;
 use crate::command::{Props, has_props};

@@ -4,7 +4,11 @@
 use quorate_data::error::CommandError;
 
 use super::Workspace;
-use crate::command::{databases, meter::CallContext, reply::ReplyKind, resolve, view_keys::with_view};
+use crate::command::generic::databases;
+use crate::command::invoke::meter::CallContext;
+use crate::command::invoke::view_keys::with_view;
+use crate::command::reply::ReplyKind;
+use crate::command::resolve;
 use crate::entry::apply::Host;
 use crate::entry::batch::{Element, Header};
 use crate::state::keyspace::Keyspace;

@@ -12,8 +12,8 @@ use quorate_resp::Protocol;
 
 use super::{RunResult, Workspace};
 use crate::batch::{Args, BatchBuilder, Element, Header, SEMANTICS, Step};
-use crate::command::context::WriteCtx;
-use crate::command::participant::take_step;
+use crate::command::internal::participant::take_step;
+use crate::command::invoke::context::WriteCtx;
 use crate::command::{Handler, resolve_logged};
 use crate::state::contents::put_whole;
 use crate::state::users::NODE_USER;

@@ -1,7 +1,7 @@
 //! How each kind of command is rewritten into writes for each shard. The keys `f`, `g` and `h` are in three different shards.
 
 use super::{Both, command, text};
-use crate::command::participant::take_step;
+use crate::command::internal::participant::take_step;
 use crate::shard;
 
 /// A key of each shard.

@@ -1,0 +1,72 @@
+//! QJOB: retries dead-letter jobs, cancels jobs, and pauses or resumes a queue.
+//!
+//! A job is dead-lettered when it runs out of attempts, exceeds its WITHIN time or is released with FATAL. [`Queue`] decides that and keeps
+//! such jobs, and `QINFO key LIST dead` lists them.
+
+use quorate_data::error::CommandError;
+use quorate_data::types::queue::{Job, JobOutcome, Queue, Settings, State};
+
+use super::{ALL_MAX, NOT_RETRIED, ONLY_ALL, Outcome, is, queue_of};
+use crate::command::invoke::context::WriteCtx;
+use crate::command::reply::Reply;
+
+/// `QJOB PAUSE|RESUME|RETRY|CANCEL key id|* [id …]`: replies with the number of changes. RETRY requeues dead-letter jobs.
+pub(crate) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
+    let (what, key, ids) = (ctx.arg(1), ctx.arg(2), ctx.args.get(3..).unwrap_or_default());
+    let now_ms = ctx.time_ms();
+    let (retries, pauses) = (is(what, "RETRY"), is(what, "PAUSE"));
+    if pauses || is(what, "RESUME") {
+        if ids != [b"*"] {
+            return Err(ONLY_ALL);
+        }
+        let settings = ctx.get_queue(key)?.map(Queue::settings).unwrap_or_default();
+        let changes = settings.is_paused != pauses;
+        // An existing queue can be paused when memory is short. A new one would take memory that no eviction frees.
+        if changes && ctx.keyspace.memory_short && ctx.keyspace.level().dumps_every_type && !ctx.exists(key) {
+            return Err(CommandError::OOM);
+        }
+        if changes {
+            queue_of(ctx, key)?.set_settings(Settings { is_paused: pauses, ..settings });
+        }
+        reply.int(changes.into());
+        return Ok(());
+    }
+    if !retries && !is(what, "CANCEL") {
+        return Err(CommandError::SYNTAX);
+    }
+    let Some(queue) = ctx.get_queue(key)? else {
+        reply.int(0);
+        return Ok(());
+    };
+    let is_allowed = |job: &Job| !retries || ctx.keyspace.may_retry(job);
+    let cancels_schedules = ctx.keyspace.level().supports_job_workflows;
+    let meant: Vec<u64> = match ids {
+        [b"*"] => {
+            let is_meant = |job: &&Job| match job.state {
+                State::Ended { how, .. } => retries && how == JobOutcome::DeadLetter && is_allowed(job),
+                State::Claimed { .. } => !retries && cancels_schedules && !job.schedule.is_empty(),
+                _ => !retries && !job.is_compensating(),
+            };
+            queue.jobs_from(0).filter(is_meant).take(ALL_MAX).map(|job| job.number).collect()
+        }
+        ids => ids.iter().flat_map(|id| queue.resolve_id(id)).collect(),
+    };
+    if !meant.iter().filter_map(|number| queue.job(*number)).all(is_allowed) {
+        return Err(NOT_RETRIED);
+    }
+    let mut count = 0;
+    if !meant.is_empty()
+        && let Some(queue) = ctx.modify_queue(key)?
+    {
+        let mut done = |number: &u64| {
+            if retries {
+                queue.resume(*number) || queue.retry(*number, now_ms)
+            } else {
+                queue.cancel(*number, now_ms)
+            }
+        };
+        count = meant.iter().filter(|number| done(number)).count();
+    }
+    reply.count(count);
+    Ok(())
+}

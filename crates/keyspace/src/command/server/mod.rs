@@ -1,0 +1,7 @@
+//! The handlers of the commands on the server, its users and its connections.
+
+pub(crate) mod acl;
+pub(crate) mod connection;
+pub(crate) mod debug;
+pub mod introspect;
+pub(crate) mod pubsub;
