@@ -36,6 +36,16 @@ fn reads_count_what_they_find_and_miss() {
 }
 
 #[test]
+fn the_reads_of_a_script_count() {
+    let mut r = Replica::new(1);
+    r.run(0, "MSET a 1 b 2");
+    let script =
+        b"redis.call('MGET', 'a', 'none', 'b') redis.call('INCR', 'b') return redis.call('GETDEL', 'a')";
+    r.run_args(0, &[b"EVAL", script, b"0"]);
+    assert_eq!((r.keyspace.usage().hits, r.keyspace.usage().misses), (3, 1));
+}
+
+#[test]
 fn only_the_node_that_answers_counts_reads_and_the_state_knows_nothing_of_it() {
     let (mut origin, mut other) = (Replica::new(1), Replica::new(1));
     let mut batch = BatchBuilder::new();

@@ -200,12 +200,10 @@ impl Keyspace {
             let last_token = std::mem::replace(&mut self.meta.last_token, step.token);
             self.end_leases_for(command, step.db, &step.args);
             let reply = &mut Reply::discard().bounded(self.level());
+            // The workspace has counted the hits and misses.
+            let source = Source::Command(&Default::default());
             // Errors are ignored: a failed command changes nothing, here as in the workspace.
-            self.invoke(
-                command,
-                Call { db: step.db, args: &step.args, seed: step.seed, source: Source::Command },
-                reply,
-            );
+            self.invoke(command, Call { db: step.db, args: &step.args, seed: step.seed, source }, reply);
             self.flush_captures();
             self.meta.last_token = self.meta.last_token.max(last_token);
         }

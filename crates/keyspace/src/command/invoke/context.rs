@@ -79,6 +79,11 @@ impl LookupStats {
         self.last.set(None);
     }
 
+    pub(super) fn add(&self, other: &Self) {
+        self.hits.set(self.hits.get() + other.hits.get());
+        self.misses.set(self.misses.get() + other.misses.get());
+    }
+
     /// The numbers of hits and misses.
     pub(crate) fn counts(&self) -> (u64, u64) {
         (self.hits.get(), self.misses.get())

@@ -31,16 +31,17 @@ pub(super) struct Call<'a> {
     pub(super) db: usize,
     pub(super) args: &'a [&'a [u8]],
     pub(super) seed: u64,
-    pub(super) source: Source,
+    pub(super) source: Source<'a>,
 }
 
 /// Where a command comes from. Each caller flushes captures itself, because their timing is replicated behaviour.
 #[derive(Clone, Copy)]
-pub(super) enum Source {
+pub(super) enum Source<'a> {
     /// A log entry or a job. A write has its own command boundary.
     Entry { may_block: bool },
-    /// A script, or the commit of a cross-shard transaction. A write is within the boundary of that command.
-    Command,
+    /// A script, or the commit of a cross-shard transaction. A write is within the boundary of that command. Hits and misses are
+    /// added to these.
+    Command(&'a LookupStats),
 }
 
 /// What an executed command asks of the apply loop.
@@ -80,7 +81,12 @@ impl Keyspace {
         let mut executed = Executed::default();
         let result = contain(|| {
             let Some(write) = write else {
-                return ReadCtx::new(self, db, args, self.time_ms(), seed).call_measured(command, reply);
+                let ctx = ReadCtx::new(self, db, args, self.time_ms(), seed);
+                let result = ctx.call_measured(command, reply);
+                if let Source::Command(lookups) = source {
+                    lookups.add(ctx.lookups());
+                }
+                return result;
             };
             if is_entry {
                 self.begin_command();
@@ -90,7 +96,9 @@ impl Keyspace {
             let result = ctx.call(write, Some(command), reply);
             panic_if_injected(ctx.arg(1));
             executed = Executed { sleep_ms: ctx.sleep_ms(), wait: ctx.take_wait() };
-            if is_entry {
+            if let Source::Command(lookups) = source {
+                lookups.add(&ctx.lookups);
+            } else {
                 ctx.keyspace.count_lookups(&ctx.lookups, reply);
                 let changed = self.end_command();
                 assert!(!changed || result.is_ok(), "a failed command must not change anything: {result:?}");

@@ -15,7 +15,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::script_results;
 use crate::command::admission::{NOT_FROM_SCRIPTS, Route};
-use crate::command::invoke::context::{ReadCtx, WriteCtx};
+use crate::command::invoke::context::{LookupStats, ReadCtx, WriteCtx};
 use crate::command::invoke::execute::reject;
 use crate::command::invoke::meter::{CallContext, Meter};
 use crate::command::invoke::panic_isolation::INTERNAL_ERROR;
@@ -276,6 +276,8 @@ pub(crate) struct ScriptCalls<'a> {
     written: u64,
     /// Whether the script has only read so far.
     kind: ReplyKind,
+    /// The keyspace hits and misses of the script.
+    lookups: &'a LookupStats,
     /// Observes the calls.
     meter: Option<&'a dyn Meter>,
 }
@@ -304,6 +306,7 @@ impl<'a> ScriptCalls<'a> {
             sleep_ms: 0,
             written: 0,
             kind: ReplyKind::Read,
+            lookups: &ctx.lookups,
             meter,
         }
     }
@@ -416,8 +419,10 @@ impl<'a> ScriptCalls<'a> {
         if matches!(command.handler, Handler::Write(_) | Handler::SessionOrWrite(_)) {
             self.kind = ReplyKind::Write;
         }
-        self.sleep_ms +=
-            self.keyspace.invoke(command, Call { db, args, seed, source: Source::Command }, reply).sleep_ms;
+        self.sleep_ms += self
+            .keyspace
+            .invoke(command, Call { db, args, seed, source: Source::Command(self.lookups) }, reply)
+            .sleep_ms;
         if command.control == Control::Select {
             self.db = crate::command::server::connection::parse_db(args[1], self.keyspace.databases())
                 .unwrap_or(db);
