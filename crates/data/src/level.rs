@@ -92,6 +92,8 @@ pub struct Behaviour {
     pub forks_by_timeline: bool,
     /// The size limits of apply depend only on the contents of values, and a reply is measured before it is built.
     pub measures_contents: bool,
+    /// The job budget counts ZRANGESTORE and similar commands, and QJOB RETRY treats RESTORE-ASKING like RESTORE.
+    pub classifies_all_jobs: bool,
 }
 
 impl Behaviour {
@@ -139,6 +141,7 @@ impl Behaviour {
             supports_regions: seven,
             forks_by_timeline: eight,
             measures_contents: eight,
+            classifies_all_jobs: eight,
         }
     }
 }

@@ -164,6 +164,34 @@ fn heavy_commands_count_by_the_size_of_their_keys() {
 }
 
 #[test]
+fn ranges_of_sorted_sets_count_from_level_8() {
+    for (level, waiting) in [(7, 0), (8, 15)] {
+        let mut c = cluster(level, 1);
+        let members: Vec<String> = (0..5000).map(|n| format!("{n} {n}")).collect();
+        c.run(&format!("ZADD large {}", members.join(" ")));
+        c.run_all("default", (0..20).map(|_| "QADD q 'ZRANGESTORE copy large 0 -1' CALL".to_owned()));
+        c.pass(1);
+        assert!(c.read("QINFO q").starts_with(&format!("[waiting, {waiting},")), "{}", c.read("QINFO q"));
+    }
+}
+
+#[test]
+fn retrying_the_restore_of_another_user_needs_all_keys() {
+    for (level, name, is_denied) in
+        [(7, "RESTORE", true), (7, "RESTORE-ASKING", false), (8, "RESTORE-ASKING", true)]
+    {
+        let mut c = cluster(level, 1);
+        c.run(&format!("QADD app '{name} app:key 0 invalid' CALL ID dead"));
+        c.settle();
+        assert_eq!(
+            c.run_as("app", "QJOB RETRY app dead").starts_with("-NOPERM"),
+            is_denied,
+            "{name} at {level}"
+        );
+    }
+}
+
+#[test]
 pub(crate) fn a_job_that_adds_itself_starves_no_other_queue() {
     for (level, billed) in [(6, 0), (7, 1)] {
         for user in ["app", "default"] {

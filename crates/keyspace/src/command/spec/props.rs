@@ -22,79 +22,81 @@ bitflags! {
         const ANY_SHARD = 1 << 6;
         /// Its work grows with the size of its keys, whatever the size of its arguments and its reply. The job budget counts that.
         const HEAVY = 1 << 7;
+        /// Like `HEAVY`, from cluster version 8 on.
+        const HEAVY_FROM_8 = 1 << 8;
         /// It may store more than its arguments, or move what another command has stored. `maxmemory` then applies within the entry.
-        const STORES_MUCH = 1 << 8;
+        const STORES_MUCH = 1 << 9;
         /// It keeps state that two active-active regions could not merge.
-        const NEEDS_HOME = 1 << 9;
+        const NEEDS_HOME = 1 << 10;
         /// Only the primary region runs it.
-        const PRIMARY_REGION = 1 << 10;
+        const PRIMARY_REGION = 1 << 11;
         /// It creates keys that it does not name, so its region must be a writer of all keys.
-        const CREATES_ANY_KEY = 1 << 11;
+        const CREATES_ANY_KEY = 1 << 12;
         /// It gives the value of its first key to its second.
-        const COPIES_KEY = 1 << 12;
+        const COPIES_KEY = 1 << 13;
         /// It stores or checks its user, or `restore --deletions` reports its user. A participant of a transaction gets the user too.
-        const NEEDS_USER = 1 << 13;
+        const NEEDS_USER = 1 << 14;
         /// Like `NEEDS_USER`, from cluster version 7 on.
-        const NEEDS_OWNER = 1 << 14;
+        const NEEDS_OWNER = 1 << 15;
         /// It can cause jobs to run, which may use any key.
-        const STARTS_JOBS = 1 << 15;
+        const STARTS_JOBS = 1 << 16;
         /// It takes, extends or releases a cache lease.
-        const LEASE = 1 << 16;
+        const LEASE = 1 << 17;
         /// Its option IFTOKEN uses a cache lease.
-        const FILLS_LEASE = 1 << 17;
+        const FILLS_LEASE = 1 << 18;
         /// It claims a key or a job, and returns a fencing token.
-        const ISSUES_TOKEN = 1 << 18;
+        const ISSUES_TOKEN = 1 << 19;
         /// Its second argument is a fencing token. An invalid one aborts the transaction.
-        const CHECKS_TOKEN = 1 << 19;
+        const CHECKS_TOKEN = 1 << 20;
         /// It is a write that also returns a value, or stores a value in another key.
-        const READS_DATA = 1 << 20;
+        const READS_DATA = 1 << 21;
         /// It changes users, settings or members, or deletes data in bulk. The audit log reports it.
-        const AUDITED = 1 << 21;
+        const AUDITED = 1 << 22;
         /// It needs `enable-debug-command`. COMMAND, the ACL and the statistics treat its subcommands as arguments, as Redis does.
-        const DEBUG = 1 << 22;
+        const DEBUG = 1 << 23;
         /// Its subcommands use the script cache.
-        const SCRIPT_CACHE = 1 << 23;
+        const SCRIPT_CACHE = 1 << 24;
         /// It updates the access time of its keys despite CLIENT NO-TOUCH.
-        const TOUCHES = 1 << 24;
+        const TOUCHES = 1 << 25;
 
         /// MULTI does not queue it.
-        const NOT_QUEUED = 1 << 25;
+        const NOT_QUEUED = 1 << 26;
         /// It needs the executor despite its `FAST` flag (R20).
-        const NOT_QUICK = 1 << 26;
+        const NOT_QUICK = 1 << 27;
         /// It does not join the commands that are in flight to another region.
-        const NOT_PIPELINED = 1 << 27;
+        const NOT_PIPELINED = 1 << 28;
         /// It takes the write path, but its reply may be as large as that of any read.
-        const LARGE_REPLY = 1 << 28;
+        const LARGE_REPLY = 1 << 29;
         /// It runs before the node has caught up, and on a witness.
-        const WHILE_LOADING = 1 << 29;
+        const WHILE_LOADING = 1 << 30;
         /// Like `WHILE_LOADING`, for the forms that only report.
-        const REPORTS_WHILE_LOADING = 1 << 30;
+        const REPORTS_WHILE_LOADING = 1 << 31;
         /// It runs on a witness.
-        const ON_WITNESS = 1 << 31;
+        const ON_WITNESS = 1 << 32;
         /// It runs in RESP2 subscriber mode.
-        const WHILE_SUBSCRIBED = 1 << 32;
+        const WHILE_SUBSCRIBED = 1 << 33;
         /// It runs during CLIENT PAUSE, so that clients can end the pause and operators can inspect the node.
-        const IGNORES_PAUSE = 1 << 33;
+        const IGNORES_PAUSE = 1 << 34;
         /// It runs while a snapshot is open, although it writes or names a key.
-        const IN_SNAPSHOT = 1 << 34;
+        const IN_SNAPSHOT = 1 << 35;
         /// It does not run while a snapshot is open, because it depends on the current keys.
-        const NOT_IN_SNAPSHOT = 1 << 35;
+        const NOT_IN_SNAPSHOT = 1 << 36;
         /// It loads a missing key from its origin.
-        const READS_THROUGH = 1 << 36;
+        const READS_THROUGH = 1 << 37;
         /// It blocks, and what it then returns stays in the database.
-        const KEEPS_DATA = 1 << 37;
+        const KEEPS_DATA = 1 << 38;
         /// It waits for other nodes, and the statistics do not count that time.
-        const UNTIMED = 1 << 38;
+        const UNTIMED = 1 << 39;
         /// For the proxy: it neither returns nor changes data.
-        const NO_DATA = 1 << 39;
+        const NO_DATA = 1 << 40;
         /// For the proxy: it may wait indefinitely without the `BLOCKING` flag.
-        const WAITS = 1 << 40;
+        const WAITS = 1 << 41;
         /// For the proxy: it sets connection state that can be set again on another node.
-        const SETS_STATE = 1 << 41;
+        const SETS_STATE = 1 << 42;
         /// For the proxy: it asks for redirects or notifications that name other nodes.
-        const NAMES_NODES = 1 << 42;
+        const NAMES_NODES = 1 << 43;
         /// For the proxy: it binds the connection to its node.
-        const PINS = 1 << 43;
+        const PINS = 1 << 44;
     }
 }
 

@@ -100,6 +100,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     read(BITMAP, "bitpos", -3, flags!(READONLY), bitmaps::bitpos)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY_FROM_8))
         .since("2.8.7")
         .complexity("O(N) in the number of bytes looked at")
         .summary("Finds the first one, or the first zero, among the bits of a string.")

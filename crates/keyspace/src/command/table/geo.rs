@@ -109,6 +109,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     read(GEO, "georadius_ro", -6, flags!(READONLY), geo::georadius_ro)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY_FROM_8))
         .since("3.2.10")
         .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
         .summary("Returns the places within a distance from a point.")
@@ -148,6 +149,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     read(GEO, "georadiusbymember_ro", -5, flags!(READONLY), geo::georadiusbymember_ro)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY_FROM_8))
         .since("3.2.10")
         .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
         .summary("Returns the places within a distance from a member.")
@@ -164,6 +166,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     read(GEO, "geosearch", -7, flags!(READONLY), geo::geosearch)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY_FROM_8))
         .since("6.2.0")
         .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
         .summary("Returns the places within a circle, a rectangle or a polygon.")

@@ -47,6 +47,7 @@ pub(super) static COMMANDS: &[Command] = &[
     write(ZSET, "bzmove", -5, flags!(WRITE DENYOOM BLOCKING), MOVE, sorted_sets::bzmove)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(HEAVY_FROM_8))
         .since("8.12.0")
         .complexity("O(log(N)) for each member that moves")
         .summary("Takes members from an end of a sorted set into another; waits for one if there is none.")
@@ -175,6 +176,7 @@ pub(super) static COMMANDS: &[Command] = &[
     write(ZSET, "zmove", -4, flags!(WRITE DENYOOM), MOVE, sorted_sets::zmove)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(RW UPDATE))])
+        .props(props!(HEAVY_FROM_8))
         .since("8.12.0")
         .complexity("O(log(N)) for each member that moves")
         .summary("Takes members from an end of a sorted set, or by their scores, into another.")
@@ -273,7 +275,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0), arg("min", "double"), arg("max", "double"), WITHSCORES, LIMIT]),
     write(ZSET, "zrangestore", -5, flags!(WRITE DENYOOM), RANGE, sorted_sets::zrangestore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, 0, 1, key_flags!(RO ACCESS))])
-        .props(props!(STORES_MUCH READS_DATA))
+        .props(props!(HEAVY_FROM_8 STORES_MUCH READS_DATA))
         .since("6.2.0")
         .complexity("O(log(N)+M*log(M)) for M members stored out of N")
         .summary("Stores the members in a range of ranks, scores or members.")
@@ -365,6 +367,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0), arg("member", "string")]),
     read(ZSET, "zunion", -3, flags!(READONLY MOVABLEKEYS), sorted_sets::zunion)
         .keys(&[numkeys(1, key_flags!(RO ACCESS))])
+        .props(props!(HEAVY_FROM_8))
         .since("6.2.0")
         .complexity("O(N*log(N)) for N members altogether")
         .summary("Returns the members that any of several sorted sets has.")

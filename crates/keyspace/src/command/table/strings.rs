@@ -87,7 +87,7 @@ pub(super) static COMMANDS: &[Command] = &[
     read(STRING, "digest", 2, flags!(READONLY FAST), strings::digest)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
-        .props(props!(NOT_QUICK))
+        .props(props!(HEAVY_FROM_8 NOT_QUICK))
         .since("8.4.0")
         .complexity("O(N) in the length of the string")
         .summary("Returns the XXH3 hash of the string a key holds, for conditions on it.")

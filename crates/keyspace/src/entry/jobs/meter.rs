@@ -25,6 +25,7 @@ pub(super) struct JobMeter {
     /// By database and key: how many heavy commands have named it. `None` stands for all keys.
     uses: RefCell<BTreeMap<Scope, u64>>,
     was_denied: Cell<bool>,
+    classifies_all_jobs: bool,
     user: Name,
     reports: Reports,
 }
@@ -35,7 +36,7 @@ impl JobMeter {
     /// For a job of the user with this number.
     pub(super) fn new(keyspace: &Keyspace, user: u64) -> Self {
         let user = keyspace.users().by_number(user).map(|user| user.name().clone()).unwrap_or_default();
-        Self { user, ..Self::default() }
+        Self { user, classifies_all_jobs: keyspace.level().classifies_all_jobs, ..Self::default() }
     }
 
     /// Records the command of the job itself.
@@ -80,7 +81,7 @@ impl Meter for JobMeter {
             |key: Option<&[u8]>| *self.uses.borrow_mut().entry((db, key.map(Box::from))).or_default() += 1;
         if command.props.contains(Props::HEAVY | Props::ALL_KEYS) {
             note(None);
-        } else if command.has(Props::HEAVY) {
+        } else if command.has(Props::HEAVY) || self.classifies_all_jobs && command.has(Props::HEAVY_FROM_8) {
             command.key_positions(args).unwrap_or_default().iter().for_each(|at| note(Some(args[*at])));
         }
     }

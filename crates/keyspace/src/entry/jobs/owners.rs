@@ -8,7 +8,7 @@ use quorate_data::value::Value;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::command::routing::{resolve_any, unwrap_once};
-use crate::command::{Command, Props};
+use crate::command::{Change, Command, Props};
 use crate::state::keyspace::Keyspace;
 use crate::state::users::NODE_USER;
 
@@ -99,7 +99,11 @@ impl Keyspace {
         let Ok(words) = self.admit_due_job(self.caller, &job.task.text) else { return false };
         let args: Vec<&[u8]> = words.iter().map(|word| &**word).collect();
         // Scripts and further jobs can use keys that this line does not name.
-        let is_indirect = |command: &Command| command.is_script() || command.has(Props::STARTS_JOBS);
+        let is_indirect = |command: &Command| {
+            command.is_script()
+                || command.has(Props::STARTS_JOBS)
+                || self.level().classifies_all_jobs && command.effects.change == Change::Restore
+        };
         !resolve_any(unwrap_once(&args)).is_some_and(is_indirect) || self.caller_has_all_keys()
     }
 
