@@ -3,21 +3,11 @@
 //! Parameters with *no effect* are accepted and shown, but tune something that Quorate does not have. *Fixed* parameters would promise
 //! behavior that Quorate does not provide, so they accept only their default.
 
-use super::{INT_MAX, Mutability, Parameter, Scope, bytes, count, milliseconds, seconds};
+use super::{INT_MAX, Parameter, bytes, count, milliseconds, node, seconds};
 use crate::config::kind::Kind;
 
 const fn no_effect(name: &'static str, kind: Kind, default: &'static str, doc: &'static str) -> Parameter {
-    Parameter { name, scope: Scope::Node, kind, default, mutability: Mutability::Live, doc }
-}
-
-const fn fixed(
-    name: &'static str,
-    kind: Kind,
-    default: &'static str,
-    reason: &'static str,
-    doc: &'static str,
-) -> Parameter {
-    Parameter { name, scope: Scope::Node, kind, default, mutability: Mutability::Never(reason), doc }
+    node(name, kind, default).doc(doc)
 }
 
 const fn no_effect_bool(name: &'static str, default: &'static str, doc: &'static str) -> Parameter {
@@ -27,18 +17,16 @@ const fn no_effect_bool(name: &'static str, default: &'static str, doc: &'static
 const ANNOUNCE: &str =
     "Fixed: use `cluster-announce-ip` and the related parameters to set the announced addresses.";
 const fn announced(name: &'static str, kind: Kind, default: &'static str) -> Parameter {
-    fixed(name, kind, default, "cluster-announce-ip and its neighbours say what nodes announce", ANNOUNCE)
+    node(name, kind, default)
+        .fixed("cluster-announce-ip and its neighbours say what nodes announce")
+        .doc(ANNOUNCE)
 }
 
 const CPUS: &str = "Fixed: CPU affinity is left to the service manager or other parent process.";
 const fn cpus(name: &'static str) -> Parameter {
-    fixed(
-        name,
-        Kind::Text,
-        "",
-        "can't set immutable config: processors are chosen by whoever starts it",
-        CPUS,
-    )
+    node(name, Kind::Text, "")
+        .fixed("can't set immutable config: processors are chosen by whoever starts it")
+        .doc(CPUS)
 }
 
 const EXPIRY: &str = "No effect: keys expire by the time in the replicated log, identically on all nodes.";
@@ -75,13 +63,11 @@ pub(in crate::config) const HIDDEN: &[&str] = &[
 ];
 
 pub(super) const REDIS: &[Parameter] = &[
-    fixed(
-        "aclfile",
-        Kind::Text,
-        "",
-        "can't set immutable config: users are kept in the log of the cluster, ACL SETUSER makes them",
-        "Fixed: users are stored in the replicated log, and each ACL SETUSER is durable when it returns.",
-    ),
+    node("aclfile", Kind::Text, "")
+        .fixed("can't set immutable config: users are kept in the log of the cluster, ACL SETUSER makes them")
+        .doc(
+            "Fixed: users are stored in the replicated log, and each ACL SETUSER is durable when it returns.",
+        ),
     no_effect("active-defrag-cycle-max", count(1, 99), "25", DEFRAG),
     no_effect("active-defrag-cycle-min", count(1, 99), "1", DEFRAG),
     no_effect("active-defrag-ignore-bytes", bytes(1, i64::MAX), "104857600", DEFRAG),
@@ -89,21 +75,13 @@ pub(super) const REDIS: &[Parameter] = &[
     no_effect("active-defrag-threshold-lower", count(0, 1000), "10", DEFRAG),
     no_effect("active-defrag-threshold-upper", count(0, 1000), "100", DEFRAG),
     no_effect("active-expire-effort", count(1, 10), "1", EXPIRY),
-    fixed(
-        "activedefrag",
-        Kind::Bool,
-        "no",
-        "there is no defragmentation, the allocator uses its pages again",
-        "Fixed: there is no active defragmentation, and the allocator reuses its pages.",
-    ),
+    node("activedefrag", Kind::Bool, "no")
+        .fixed("there is no defragmentation, the allocator uses its pages again")
+        .doc("Fixed: there is no active defragmentation, and the allocator reuses its pages."),
     no_effect_bool("activerehashing", "yes", "No effect: hash tables grow incrementally during writes."),
-    fixed(
-        "always-show-logo",
-        Kind::Bool,
-        "no",
-        "can't set immutable config: there is no logo",
-        "Fixed: there is no logo.",
-    ),
+    node("always-show-logo", Kind::Bool, "no")
+        .fixed("can't set immutable config: there is no logo")
+        .doc("Fixed: there is no logo."),
     no_effect_bool("aof-disable-auto-gc", "no", AOF),
     no_effect_bool(
         "aof-load-truncated",
@@ -114,8 +92,8 @@ pub(super) const REDIS: &[Parameter] = &[
     no_effect_bool("aof-timestamp-enabled", "no", "No effect: every log entry has a timestamp."),
     no_effect_bool("aof-use-rdb-preamble", "yes", AOF),
     cpus("aof_rewrite_cpulist"),
-    fixed("appenddirname", Kind::Text, "appendonlydir", NO_FILES, FILES),
-    fixed("appendfilename", Kind::Text, "appendonly.aof", NO_FILES, FILES),
+    node("appenddirname", Kind::Text, "appendonlydir").fixed(NO_FILES).doc(FILES),
+    node("appendfilename", Kind::Text, "appendonly.aof").fixed(NO_FILES).doc(FILES),
     no_effect("auto-aof-rewrite-min-size", bytes(0, i64::MAX), "67108864", AOF),
     no_effect("auto-aof-rewrite-percentage", count(0, INT_MAX), "100", AOF),
     cpus("bgsave_cpulist"),
@@ -131,7 +109,7 @@ pub(super) const REDIS: &[Parameter] = &[
     ),
     no_effect_bool("cluster-allow-replica-migration", "yes", CLUSTER),
     announced("cluster-announce-human-nodename", Kind::Text, ""),
-    fixed("cluster-config-file", Kind::Text, "nodes.conf", NO_FILES, FILES),
+    node("cluster-config-file", Kind::Text, "nodes.conf").fixed(NO_FILES).doc(FILES),
     no_effect("cluster-link-sendbuf-limit", bytes(0, i64::MAX), "0", CLUSTER),
     no_effect("cluster-migration-barrier", count(0, INT_MAX), "1", CLUSTER),
     no_effect(
@@ -156,46 +134,26 @@ pub(super) const REDIS: &[Parameter] = &[
     no_effect_bool("cluster-require-full-coverage", "yes", CLUSTER),
     no_effect_bool("crash-log-enabled", "yes", CRASH),
     no_effect_bool("crash-memcheck-enabled", "yes", CRASH),
-    fixed("daemonize", Kind::Bool, "no", NO_PROCESS, PROCESS),
-    fixed("dbfilename", Kind::Text, "dump.rdb", NO_FILES, FILES),
-    fixed(
-        "disable-thp",
-        Kind::Bool,
-        "yes",
-        "can't set immutable config: huge pages are not asked for",
-        "Fixed: the node does not request huge pages.",
-    ),
+    node("daemonize", Kind::Bool, "no").fixed(NO_PROCESS).doc(PROCESS),
+    node("dbfilename", Kind::Text, "dump.rdb").fixed(NO_FILES).doc(FILES),
+    node("disable-thp", Kind::Bool, "yes")
+        .fixed("can't set immutable config: huge pages are not asked for")
+        .doc("Fixed: the node does not request huge pages."),
     no_effect_bool("dynamic-hz", "yes", EXPIRY),
-    fixed(
-        "enable-module-command",
-        Kind::Enum(&["no", "yes", "local"]),
-        "no",
-        "can't set immutable config: there are no modules",
-        "Fixed: modules are not supported.",
-    ),
-    fixed(
-        "enable-protected-configs",
-        Kind::Enum(&["no", "yes", "local"]),
-        "no",
-        "can't set immutable config: dir and dbfilename never change while a node runs",
-        "Fixed: `dir` and `dbfilename` cannot be changed while a node is running.",
-    ),
+    node("enable-module-command", Kind::Enum(&["no", "yes", "local"]), "no")
+        .fixed("can't set immutable config: there are no modules")
+        .doc("Fixed: modules are not supported."),
+    node("enable-protected-configs", Kind::Enum(&["no", "yes", "local"]), "no")
+        .fixed("can't set immutable config: dir and dbfilename never change while a node runs")
+        .doc("Fixed: `dir` and `dbfilename` cannot be changed while a node is running."),
     no_effect("hz", count(1, 500), "10", EXPIRY),
     no_effect("ignore-warnings", Kind::Text, "", "No effect: the node does not issue these warnings."),
-    fixed(
-        "io-threads",
-        count(1, 128),
-        "1",
-        "can't set immutable config: threads are chosen by the node",
-        "Fixed: the node manages its own threads. See `cores`.",
-    ),
-    fixed(
-        "io-threads-do-reads",
-        Kind::Bool,
-        "no",
-        "can't set immutable config: threads are chosen by the node",
-        "Fixed: the node manages its own threads. See `cores`.",
-    ),
+    node("io-threads", count(1, 128), "1")
+        .fixed("can't set immutable config: threads are chosen by the node")
+        .doc("Fixed: the node manages its own threads. See `cores`."),
+    node("io-threads-do-reads", Kind::Bool, "no")
+        .fixed("can't set immutable config: threads are chosen by the node")
+        .doc("Fixed: the node manages its own threads. See `cores`."),
     no_effect_bool("jemalloc-bg-thread", "yes", DEFRAG),
     no_effect("key-load-delay", count(-INT_MAX - 1, INT_MAX), "0", TESTS),
     no_effect_bool("lazyfree-lazy-eviction", "no", LAZY),
@@ -211,20 +169,12 @@ pub(super) const REDIS: &[Parameter] = &[
         "",
         "No effect: SORT ALPHA compares bytes, so that all nodes agree.",
     ),
-    fixed(
-        "masterauth",
-        Kind::Secret,
-        "",
-        "nodes know each other by the secret of their cluster",
-        "Fixed: nodes authenticate each other with the cluster secret.",
-    ),
-    fixed(
-        "masteruser",
-        Kind::Text,
-        "",
-        "nodes know each other by the secret of their cluster",
-        "Fixed: nodes authenticate each other with the cluster secret.",
-    ),
+    node("masterauth", Kind::Secret, "")
+        .fixed("nodes know each other by the secret of their cluster")
+        .doc("Fixed: nodes authenticate each other with the cluster secret."),
+    node("masteruser", Kind::Text, "")
+        .fixed("nodes know each other by the secret of their cluster")
+        .doc("Fixed: nodes authenticate each other with the cluster secret."),
     no_effect(
         "max-new-connections-per-cycle",
         count(1, 1000),
@@ -239,9 +189,11 @@ pub(super) const REDIS: &[Parameter] = &[
     ),
     no_effect("min-replicas-max-lag", seconds(0, INT_MAX), "10", QUORUM),
     no_effect_bool("no-appendfsync-on-rewrite", "no", AOF),
-    fixed("oom-score-adj", Kind::Enum(&["no", "yes", "relative", "absolute"]), "no", NO_PROCESS, PROCESS),
-    fixed("oom-score-adj-values", Kind::Text, "0 200 800", NO_PROCESS, PROCESS),
-    fixed("pidfile", Kind::Text, "", NO_PROCESS, PROCESS),
+    node("oom-score-adj", Kind::Enum(&["no", "yes", "relative", "absolute"]), "no")
+        .fixed(NO_PROCESS)
+        .doc(PROCESS),
+    node("oom-score-adj-values", Kind::Text, "0 200 800").fixed(NO_PROCESS).doc(PROCESS),
+    node("pidfile", Kind::Text, "").fixed(NO_PROCESS).doc(PROCESS),
     no_effect(
         "proc-title-template",
         Kind::Text,
@@ -261,13 +213,9 @@ pub(super) const REDIS: &[Parameter] = &[
         "yes",
         "No effect: snapshots are always written to disk incrementally.",
     ),
-    fixed(
-        "rdbchecksum",
-        Kind::Bool,
-        "yes",
-        "can't set immutable config: everything on disk has a checksum",
-        "Fixed: all data on disk is checksummed.",
-    ),
+    node("rdbchecksum", Kind::Bool, "yes")
+        .fixed("can't set immutable config: everything on disk has a checksum")
+        .doc("Fixed: all data on disk is checksummed."),
     no_effect_bool("rdbcompression", "yes", SNAPSHOT_FILE),
     no_effect("repl-backlog-size", bytes(1, i64::MAX), "1048576", "No effect: see `log-keep-size`."),
     no_effect("repl-backlog-ttl", seconds(0, i64::MAX), "3600", "No effect: see `log-keep-size`."),
@@ -304,13 +252,9 @@ pub(super) const REDIS: &[Parameter] = &[
         "yes",
         "No effect: only READONLY connections can read stale data.",
     ),
-    fixed(
-        "replicaof",
-        Kind::Text,
-        "",
-        "can't set immutable config: nodes join a cluster with --join",
-        "Fixed: nodes join a cluster with `--join`.",
-    ),
+    node("replicaof", Kind::Text, "")
+        .fixed("can't set immutable config: nodes join a cluster with --join")
+        .doc("Fixed: nodes join a cluster with `--join`."),
     no_effect(
         "sanitize-dump-payload",
         Kind::Enum(&["no", "yes", "clients"]),
@@ -318,44 +262,30 @@ pub(super) const REDIS: &[Parameter] = &[
         "No effect: RESTORE always validates the whole payload.",
     ),
     cpus("server_cpulist"),
-    fixed("set-proc-title", Kind::Bool, "yes", NO_PROCESS, PROCESS),
+    node("set-proc-title", Kind::Bool, "yes").fixed(NO_PROCESS).doc(PROCESS),
     no_effect("shutdown-on-sigint", Kind::Text, "default", SHUTDOWN),
     no_effect("shutdown-on-sigterm", Kind::Text, "default", SHUTDOWN),
     no_effect("shutdown-timeout", seconds(0, INT_MAX), "10", SHUTDOWN),
-    fixed(
-        "socket-mark-id",
-        count(0, u32::MAX as i64),
-        "0",
-        "can't set immutable config: sockets are not marked",
-        "Fixed: sockets are not marked.",
-    ),
+    node("socket-mark-id", count(0, u32::MAX as i64), "0")
+        .fixed("can't set immutable config: sockets are not marked")
+        .doc("Fixed: sockets are not marked."),
     no_effect_bool(
         "stop-writes-on-bgsave-error",
         "yes",
         "No effect: a node that cannot write to disk stops.",
     ),
-    fixed("supervised", Kind::Enum(&["no", "upstart", "systemd", "auto"]), "no", NO_PROCESS, PROCESS),
-    fixed(
-        "syslog-enabled",
-        Kind::Bool,
-        "no",
-        "can't set immutable config: see logfile",
-        "Fixed: syslog is not supported. See `logfile`.",
-    ),
-    fixed(
-        "syslog-facility",
-        Kind::Text,
-        "local0",
-        "can't set immutable config: see logfile",
-        "Fixed: syslog is not supported. See `logfile`.",
-    ),
-    fixed(
-        "syslog-ident",
-        Kind::Text,
-        "redis",
-        "can't set immutable config: see logfile",
-        "Fixed: syslog is not supported. See `logfile`.",
-    ),
+    node("supervised", Kind::Enum(&["no", "upstart", "systemd", "auto"]), "no")
+        .fixed(NO_PROCESS)
+        .doc(PROCESS),
+    node("syslog-enabled", Kind::Bool, "no")
+        .fixed("can't set immutable config: see logfile")
+        .doc("Fixed: syslog is not supported. See `logfile`."),
+    node("syslog-facility", Kind::Text, "local0")
+        .fixed("can't set immutable config: see logfile")
+        .doc("Fixed: syslog is not supported. See `logfile`."),
+    node("syslog-ident", Kind::Text, "redis")
+        .fixed("can't set immutable config: see logfile")
+        .doc("Fixed: syslog is not supported. See `logfile`."),
     no_effect("use-exit-on-panic", Kind::Bool, "no", TESTS),
     no_effect("watchdog-period", milliseconds(0, INT_MAX), "0", TESTS),
 ];

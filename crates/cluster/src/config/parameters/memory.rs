@@ -1,0 +1,60 @@
+//! The parameters for memory limits, eviction and history.
+
+use quorate_keyspace::EvictionPolicy;
+
+use super::{INT_MAX, MB, Parameter, bytes, cluster, count, node, seconds};
+use crate::config::kind::Kind;
+
+pub(super) const MEMORY: &[Parameter] = &[
+    node("pending-writes-max", bytes(MB, i64::MAX), "1gb").at_start().doc(
+        "Sets the maximum total size of the uncommitted writes on a node. Beyond it, writes are rejected with `-CLUSTERDOWN \
+         OVERLOADED` and not applied.",
+    ),
+    node("queue-memory-limit", bytes(0, i64::MAX), "0").at_start().doc(
+        "Sets the maximum memory for all queues of a node together: incoming commands, unread replies, unapplied writes and \
+         messages from other nodes. At the limit, large commands are not read until memory is free, and are eventually rejected with \
+         `CLUSTERDOWN OVERLOADED` and not applied; small commands continue. A command of up to 25 % of the limit never makes a node exceed it, \
+         and a larger one is served alone. 0 means 25 % of the host's memory or cgroup limit, raised to 1 GB if that is at most half \
+         of it. Other values are raised to at least 16 MB.",
+    ),
+    cluster("maxmemory", bytes(0, i64::MAX), "0").doc(
+        "Sets the memory limit, which is compared with the leader's `used_memory` in INFO, excluding queues, the log cache and a \
+         snapshot in progress. Above it, keys are evicted according to `maxmemory-policy`. If no key can be evicted, commands that \
+         may need memory are rejected with `-OOM` and not applied, on every node and also in transactions and scripts. Every node \
+         needs this much memory plus `queue-memory-limit`. 0 means no limit.",
+    ),
+    cluster("maxmemory-policy", Kind::Enum(&EvictionPolicy::NAMES), "noeviction").doc(
+        "Selects which keys are evicted at `maxmemory`. Among all keys (`allkeys`) or those with a TTL (`volatile`), it evicts the \
+         least recently used (`lru`), the least frequently used (`lfu`), the next to expire (`ttl`) or random ones (`random`). \
+         `noeviction` evicts nothing. The leader chooses keys from its own access statistics and replicates the evictions through \
+         the log. Writes count as accesses on every node, but reads only on the node that executes them. A new leader starts with \
+         the statistics it has collected so far.",
+    ),
+    cluster("maxmemory-samples", count(1, INT_MAX), "5").doc(
+        "Sets the number of keys sampled for each eviction. Higher values make `lru` and `lfu` more accurate but use more CPU.",
+    ),
+    cluster("maxmemory-eviction-tenacity", count(0, 100), "10").doc(
+        "Controls how many keys are evicted at a time, in addition to two for each incoming write. 0 evicts a few dozen, 10 evicts \
+         a thousand, and 100 evicts as many as needed while all clients wait.",
+    ),
+    cluster("lfu-log-factor", count(0, INT_MAX), "10").doc(
+        "Controls how slowly the logarithmic access counter of a key grows (OBJECT FREQ, at most 255). With 10, a million accesses \
+         saturate it.",
+    ),
+    cluster("lfu-decay-time", count(0, INT_MAX), "1").doc(
+        "Sets the number of minutes after which the access counter of a key is decremented. 0 disables the decay.",
+    ),
+    node("maxmemory-clients", Kind::BytesOrPercent, "0").doc(
+        "Limits the memory used by all clients of this node together (incomplete commands, commands queued by MULTI and unread \
+         replies), in bytes or as a percentage of `maxmemory`. Beyond it, the clients that use the most are disconnected, except \
+         those that set CLIENT NO-EVICT. 0 means no limit.",
+    ),
+    node("history-keep", seconds(0, INT_MAX), "0").doc(
+        "Sets how many seconds of history this node keeps for `QUORATE AT`, `QUORATE SNAPSHOT AT` and `QUORATE HISTORY`. 0 turns \
+         the history off.",
+    ),
+    node("history-memory-max", bytes(1024, i64::MAX), "256mb").doc(
+        "Limits the memory in which this node keeps old values for the history and for `QUORATE SNAPSHOT`. Beyond it, the node \
+         drops the oldest history, and then closes the oldest snapshot.",
+    ),
+];

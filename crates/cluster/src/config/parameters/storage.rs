@@ -1,0 +1,36 @@
+//! The parameters for the log, snapshots and scrubbing.
+
+use super::{GB, INT_MAX, MB, Parameter, bytes, node, seconds};
+use crate::config::kind::Kind;
+
+pub(super) const STORAGE: &[Parameter] = &[
+    node("dir", Kind::Text, "./quorate-data").at_start().doc(
+        "Specifies the node's data directory. `--data-dir` also sets it.",
+    ),
+    node("segment-size", bytes(MB, 4 * GB), "64mb").at_start().doc(
+        "Sets the size of a write-ahead log segment, which is preallocated. A larger entry gets a segment of its own.",
+    ),
+    node("snapshot-log-size", bytes(MB, i64::MAX), "256mb").at_start().doc(
+        "Sets how much the log must grow before the next snapshot is taken. If the last snapshot is larger than this, its size is \
+         used instead.",
+    ),
+    node("log-keep-size", bytes(0, i64::MAX), "64mb").at_start().doc(
+        "Sets how much log is retained when a snapshot allows log compaction, so that a slightly lagging follower does not need a \
+         full snapshot.",
+    ),
+    node("scrub-interval", seconds(0, INT_MAX), "86400").doc(
+        "Sets how often the node reads its log and its snapshots back from disk, to find and [repair](../operations/repair.md) \
+         damage. 0 disables periodic scrubbing.",
+    ),
+    node("scrub-rate", bytes(MB, i64::MAX), "8mb").doc(
+        "Sets the maximum amount of data that scrubbing reads per second. The comparison of contents hashes at the same rate.",
+    ),
+    node("scrub-compare-interval", seconds(0, INT_MAX), "600").doc(
+        "Sets the minimum pause between two [comparisons of the replicas' contents](../operations/repair.md#comparison-of-contents). \
+         The value on a shard's leader applies. 0 disables them.",
+    ),
+    node("follower-log-max", bytes(MB, i64::MAX), "1gb").at_start().doc(
+        "Sets the maximum amount of log that the leader retains for a follower that is reachable but cannot keep up. If a snapshot \
+         is larger than this, its size is used instead. Beyond the limit, the follower is sent a snapshot.",
+    ),
+];
