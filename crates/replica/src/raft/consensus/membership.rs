@@ -1,0 +1,108 @@
+//! Membership changes and leadership transfer.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::time::Duration;
+
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::errors::{ClientWriteError, InitializeError, RaftError};
+use quorate_env::Instant;
+use quorate_env::net::BoxFuture;
+
+use super::{Consensus, RaftView};
+use crate::types::{Member, NodeId, TypeConfig};
+
+/// The error of a membership change that was not started. Retry on the new leader, or on this node a moment later.
+pub const NOT_LEADING: &str = "this node does not lead, or has not heard from a majority for a moment";
+
+fn refusal(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> String {
+    match error {
+        RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => NOT_LEADING.to_owned(),
+        error => error.to_string(),
+    }
+}
+
+impl Consensus {
+    /// Makes this node the only member of a new cluster. Does nothing if it is already a member.
+    pub fn bootstrap(&self, member: Member) -> BoxFuture<'_, io::Result<()>> {
+        Box::pin(async move {
+            let members = BTreeMap::from([(self.identity.node_id(), member)]);
+            match self.raft.initialize(members).await {
+                Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+                Err(e) => Err(io::Error::other(e.to_string())),
+            }
+        })
+    }
+
+    /// Adds a learner.
+    pub fn add_learner(&self, id: NodeId, member: Member) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move { self.raft.add_learner(id, member, false).await.map(drop).map_err(refusal) })
+    }
+
+    /// Changes a member's addresses.
+    pub fn set_member(&self, id: NodeId, member: Member) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let change = openraft::ChangeMembers::SetNodes(BTreeMap::from([(id, member)]));
+            self.raft.change_membership(change, true).await.map(drop).map_err(refusal)
+        })
+    }
+
+    /// Makes `voters` the voters in one joint consensus change. The other members remain as learners.
+    pub fn set_voters(&self, voters: Vec<NodeId>) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let voters: BTreeSet<_> = voters.into_iter().collect();
+            self.raft.change_membership(voters, true).await.map(drop).map_err(refusal)
+        })
+    }
+
+    /// Completes a joint configuration that an earlier leader left behind. Nothing else completes it, and no other change can start until
+    /// then.
+    ///
+    /// # Errors
+    /// If there is no joint configuration, or this node is not the leader.
+    pub async fn finish_change(&self) -> Result<(), String> {
+        let joint = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            metrics.membership_config.membership().get_joint_config().clone()
+        };
+        match &joint[..] {
+            [_, .., wanted] => self.set_voters(wanted.iter().copied().collect()).await,
+            _ => Err("no change of the voters is under way".to_owned()),
+        }
+    }
+
+    /// Removes a learner.
+    pub fn remove_learner(&self, id: NodeId) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            let change = openraft::ChangeMembers::RemoveNodes(BTreeSet::from([id]));
+            self.raft.change_membership(change, false).await.map(drop).map_err(refusal)
+        })
+    }
+
+    /// Transfers leadership to `to`, and waits for the handover for 2 s, or longer on a slow network.
+    pub fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            if let RaftView { is_leader: true, term, .. } = self.own_view() {
+                self.trust.resign(term);
+            }
+            self.raft.trigger().transfer_leader(to).await.map_err(|e| e.to_string())?;
+            let end = Instant::now() + self.leadership.raft_clock.stretch(Duration::from_secs(2));
+            while Instant::now() < end {
+                self.pause(Duration::from_millis(10)).await;
+                let view = self.view();
+                // A shard other than shard 0 may already have been transferred again. In a switchover, any node of the region will do.
+                let is_handed_over = (!self.identity.is_shard_zero()
+                    || view.is_standby(self.identity.node_id()))
+                    && !view.is_leader
+                    && view.leader.is_some();
+                if view.leader == Some(to) || is_handed_over {
+                    return Ok(());
+                }
+            }
+            Err(format!(
+                "node {to} did not take over within 2 s; nothing was lost, this node goes on leading if it can"
+            ))
+        })
+    }
+}

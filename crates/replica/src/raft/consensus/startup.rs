@@ -1,0 +1,326 @@
+//! Starts openraft and the RPC server for a shard.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quorate_env::net::BoxFuture;
+use quorate_env::{Env, Instant, Listener};
+use quorate_inject::{Bug, is_injected};
+use quorate_log::{Log, ShardId};
+use tokio::sync::mpsc;
+use tracing::Instrument;
+
+use super::{ClusterHandler, Consensus, NodeShared, Proposer};
+use crate::clock::Clock;
+use crate::codec::decode_vote;
+use crate::identity::secret::Secret;
+use crate::identity::{Identity, start_records};
+use crate::raft::Raft;
+use crate::raft::large_writes::LargeWrites;
+use crate::raft::leader_lease::Leadership;
+use crate::raft::log_storage::LogStorage;
+use crate::raft::network::Network;
+use crate::raft::publish_inbox::Inbox;
+use crate::raft::recovering_voter::LogTrust;
+use crate::raft::regions::RegionLease;
+use crate::raft::rpc_server::{RpcServer, serve};
+use crate::raft::state_machine::{Event, EventSender, StateMachine};
+use crate::runtime::adaptive_timeouts::{self, RaftClock};
+use crate::runtime::seed;
+use crate::snapshot::{SnapshotFile, SnapshotStore};
+use crate::timing::Timing;
+use crate::transport::messages::{LogDoubts, Probe};
+use crate::transport::{Dialer, Keyring, Peers, Publisher, Shutdown};
+use crate::types::SnapshotMeta;
+
+/// The arguments for starting Raft on a node.
+pub struct RaftArgs {
+    /// Disk, network, randomness and the memory budget.
+    pub env: Env,
+    /// The snapshot directory.
+    pub dir: PathBuf,
+    /// The node's open log.
+    pub log: Log,
+    /// The node's identity. It must have a node ID.
+    pub identity: Arc<Identity>,
+    /// The cluster secret.
+    pub secret: Secret,
+    /// Raft timeouts.
+    pub timing: Timing,
+    /// The cluster bus listener, shared by all shards.
+    pub bus: Box<dyn Listener>,
+    /// Why the log may lack acknowledged entries. With any doubt the node starts as a recovering voter: it neither votes nor campaigns
+    /// until it has caught up with a leader, or until the longest log among all voters must win (R6, R8).
+    pub doubts: LogDoubts,
+}
+
+/// The arguments for starting Raft for one shard.
+struct ShardArgs {
+    env: Env,
+    dir: PathBuf,
+    log: Log,
+    shard: ShardId,
+    identity: Arc<Identity>,
+    keyring: Keyring,
+    timing: Timing,
+    doubts: LogDoubts,
+    node_shared: NodeShared,
+    /// Shard 0, if this node has never taken part in this shard.
+    bootstrap_from: Option<Consensus>,
+}
+
+/// What the Raft side hands to a new replica: the event channel and the snapshot to load.
+pub struct ReplicaFeed {
+    pub(crate) events: mpsc::UnboundedReceiver<Event>,
+    pub(crate) snapshot: Option<(SnapshotMeta, SnapshotFile)>,
+    pub(crate) snapshots: SnapshotStore,
+}
+
+impl Consensus {
+    /// Starts Raft for shard 0, and the RPC server, on the current runtime.
+    pub fn start(
+        start: RaftArgs,
+        handler: Arc<dyn ClusterHandler>,
+    ) -> BoxFuture<'static, io::Result<(Self, ReplicaFeed)>> {
+        Box::pin(async move {
+            let RaftArgs { env, dir, log, identity, secret, timing, bus, doubts } = start;
+            seed::install(env.random.clone());
+            let (shard, node_shared) = (ShardId(0), NodeShared::default());
+            if !doubts.is_trusted() {
+                // The other shards are opened later, and start as recovering too.
+                node_shared.recovering.lock().expect("not poisoned").extend(log.shards());
+            }
+            let keyring = Keyring::open(&env, &identity, secret);
+            let begin = ShardArgs {
+                env,
+                dir,
+                log,
+                shard,
+                identity,
+                keyring,
+                timing,
+                doubts,
+                node_shared,
+                bootstrap_from: None,
+            };
+            let (this, feed, server) = Self::start_group(begin, handler).await?;
+            tokio::spawn(serve(server, bus));
+            Ok((this, feed))
+        })
+    }
+
+    /// Starts Raft for another shard, with snapshots in `dir`. `founders` is the shard's encoded initial membership.
+    pub fn start_shard<'a>(
+        &'a self,
+        shard: ShardId,
+        dir: PathBuf,
+        founders: &'a [u8],
+        handler: Arc<dyn ClusterHandler>,
+    ) -> BoxFuture<'a, io::Result<(Self, ReplicaFeed)>> {
+        Box::pin(async move {
+            let is_new = self.bootstrap_log(shard, founders).await?
+                && self.log.vote(shard).is_none()
+                && !self.doubts.discarded
+                && !self.node_shared.recovering.lock().expect("not poisoned").contains(&shard);
+            let doubts = if is_new { LogDoubts::default() } else { self.doubts };
+            let node_shared = NodeShared {
+                clock: Some(self.clock.clone()),
+                peers: Some(self.peers.clone()),
+                ..self.node_shared.clone()
+            };
+            let begin = ShardArgs {
+                env: self.env.clone(),
+                dir,
+                log: self.log.clone(),
+                shard,
+                identity: self.identity.of_shard(shard),
+                keyring: self.keyring.clone(),
+                timing: self.timing.clone(),
+                doubts: LogDoubts { distrusted: self.identity.was_distrusted(), ..doubts },
+                node_shared,
+                bootstrap_from: is_new.then(|| self.clone()),
+            };
+            let (this, feed, server) = Self::start_group(begin, handler).await?;
+            this.node_shared.shards.open(server);
+            Ok((this, feed))
+        })
+    }
+
+    async fn start_group(
+        begin: ShardArgs,
+        handler: Arc<dyn ClusterHandler>,
+    ) -> io::Result<(Self, ReplicaFeed, Arc<RpcServer>)> {
+        let ShardArgs {
+            env,
+            dir,
+            log,
+            shard,
+            identity,
+            keyring,
+            timing,
+            doubts,
+            node_shared,
+            bootstrap_from,
+        } = begin;
+        let snapshots = SnapshotStore::open(&env, dir, log.clone())?;
+        // Fail here if a snapshot is missing. openraft would request a new one and wait for ever, because no replica runs yet.
+        let snapshot = snapshots.newest_with_log(shard)?;
+        let (events, receiver) = EventSender::new(env.memory.clone());
+        let machine =
+            StateMachine::new(events.clone(), snapshots.clone(), snapshot.as_ref().map(|s| s.0.clone()));
+        let position = log.clone();
+        // A snapshot is acknowledged before the log is reset to its index.
+        let covered = snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id).map_or(0, |id| id.index);
+        if identity.is_shard_zero() && !is_injected(Bug::StartsKnownOnceApplied) {
+            let file = snapshot.as_ref().map(|(_, file)| file);
+            identity.set_stored_starts(start_records::on_disk(&snapshots, file, &log, covered)?);
+        }
+        identity.set_position(move || {
+            let last = position.state(shard).last.map_or(0, |(index, _)| index).max(covered);
+            let vote = position.vote(shard).and_then(|bytes| decode_vote(&bytes).ok());
+            (last, vote.map_or(0, |vote| vote.leader_id.term))
+        });
+        let clock = node_shared.clock.clone().unwrap_or_else(|| Arc::new(Clock::new(timing.clock_step_max)));
+        let dialer = Dialer { env: env.clone(), identity: identity.clone(), keyring: keyring.clone() };
+        let peers = match &node_shared.peers {
+            Some(first) => first.of_shard(dialer),
+            None => Peers::new(dialer, clock.clone()),
+        };
+        let raft_clock = RaftClock::new(timing.heartbeat, timing.election.1);
+        let is_silent = Arc::<AtomicBool>::default();
+        let network = Network {
+            peers: peers.clone(),
+            snapshots: snapshots.clone(),
+            raft_clock: raft_clock.clone(),
+            is_silent: is_silent.clone(),
+            membership: machine.membership.clone(),
+            log: log.clone(),
+            shard,
+        };
+        let storage =
+            LogStorage { integrity: identity.integrity().clone(), ..LogStorage::new(log.clone(), shard) };
+        let alone = storage.is_only_voter.clone();
+        // A restarted voter has forgotten its lease promise to the leader, so it waits until any lease has expired (R3).
+        let silence = timing.election.1.mul_f64(1.0 + timing.drift);
+        let forgets_promise = is_injected(Bug::VoteAfterRestart);
+        let has_voted = (log.vote(shard).is_some() && !forgets_promise) || !doubts.is_trusted();
+        let votes_from = Instant::now() + if has_voted { silence } else { Duration::ZERO };
+        let trust = Arc::new(LogTrust::new(doubts));
+        if !doubts.is_trusted() {
+            node_shared.recovering.lock().expect("not poisoned").insert(shard);
+        }
+        let config = Arc::new(raft_config(&timing).map_err(io::Error::other)?);
+        let raft = Raft::new(identity.node_id(), config, network, storage, machine);
+        let raft = adaptive_timeouts::scope(raft_clock.clone(), raft).await.map_err(io::Error::other)?;
+        let region_lease = RegionLease::default();
+        let proposer =
+            Proposer::new(raft.clone(), env.clone(), clock.clone(), region_lease.clone(), identity.clone());
+        let leadership = Leadership {
+            raft: raft.clone(),
+            peers: peers.clone(),
+            raft_clock,
+            timing: timing.clone(),
+            is_silent,
+            heard_ns: Arc::default(),
+            region_lease,
+        };
+        let probe = Arc::new(Mutex::new(Probe { pace: timing.shared(), ..Probe::default() }));
+        let this = Self {
+            raft: raft.clone(),
+            env: env.clone(),
+            identity: identity.clone(),
+            trust: trust.clone(),
+            publisher: Publisher::new(peers.clone()),
+            peers: peers.clone(),
+            clock: clock.clone(),
+            timing,
+            log,
+            events,
+            probe: probe.clone(),
+            witness_metadata: Arc::default(),
+            host_state: Arc::default(),
+            digests: Arc::default(),
+            snapshots: snapshots.clone(),
+            proposer: proposer.clone(),
+            freshness: Arc::default(),
+            leadership: leadership.clone(),
+            doubts,
+            keyring: keyring.clone(),
+            node_shared: node_shared.clone(),
+            shutdown: Shutdown::default(),
+            runtime: tokio::runtime::Handle::current(),
+        };
+        this.update_members(&alone);
+        let is_free = !has_voted || (doubts.is_trusted() && alone.load(Ordering::Relaxed));
+        raft.runtime_config().elect(is_free && bootstrap_from.is_none() && this.may_campaign());
+        tokio::spawn(this.clone().watch(alone.clone()).instrument(this.span()));
+        if shard == ShardId(0) {
+            tokio::spawn(leadership.clone().run_monitor());
+        } else {
+            tokio::spawn(leadership.clone().run_heartbeats().instrument(this.span()));
+        }
+        tokio::spawn(
+            this.clone().control_elections(votes_from, trust.clone(), bootstrap_from).instrument(this.span()),
+        );
+        if shard == ShardId(0) {
+            tokio::spawn(this.clone().stop_if_copy());
+        }
+        tokio::spawn(this.clone().compare_digests());
+        let server = RpcServer {
+            large_writes: LargeWrites::default(),
+            raft,
+            log: this.log.clone(),
+            shard,
+            identity,
+            keyring,
+            limiter: node_shared.limiter,
+            peers,
+            snapshots: snapshots.clone(),
+            proposer,
+            clock,
+            handler,
+            leadership,
+            votes_from,
+            trust,
+            is_only_voter: alone,
+            probe,
+            witness_metadata: this.witness_metadata.clone(),
+            host_state: this.host_state.clone(),
+            digests: this.digests.clone(),
+            events: this.events.tx.clone(),
+            inbox: Inbox::new(this.events.tx.clone(), this.peers.subscriber_counts().clone()),
+            refused: Mutex::default(),
+            shutdown: this.shutdown.clone(),
+            disk_space: node_shared.disk_space,
+            shards: node_shared.shards,
+        };
+        Ok((this, ReplicaFeed { events: receiver, snapshot, snapshots }, Arc::new(server)))
+    }
+}
+
+fn raft_config(timing: &Timing) -> Result<openraft::Config, String> {
+    let config = openraft::Config {
+        cluster_name: "quorate".to_owned(),
+        heartbeat_interval: timing.heartbeat.as_millis() as u64,
+        election_timeout_min: timing.election.0.as_millis() as u64,
+        election_timeout_max: timing.election.1.as_millis() as u64,
+        install_snapshot_timeout: 3_600_000,
+        max_payload_entries: 1024,
+        // A slow apply must not block Raft itself (R20).
+        state_machine_channel_size: Some(1 << 20),
+        replication_lag_threshold: u64::MAX / 2,
+        // The replica schedules snapshots and log compaction by bytes, because entries are batches of very different sizes.
+        snapshot_policy: openraft::SnapshotPolicy::Never,
+        max_in_snapshot_log_to_keep: u64::MAX / 2,
+        // A recovering voter may return with a shorter log. The handshake refuses every other follower that does (R143).
+        allow_log_reversion: Some(true),
+        enable_pre_vote: Some(true),
+        // Unsafe with an in-memory state machine. A restarted voter has to wait out the leader lease anyway (R3).
+        enable_leader_restore: Some(false),
+        ..openraft::Config::default()
+    };
+    config.validate().map_err(|e| e.to_string())
+}
