@@ -5,7 +5,7 @@
 
 use quorate_memory::footprint;
 
-use super::{JobIndex, add, remove_sorted};
+use super::{JobIndex, Queue, State, add, remove_sorted};
 use crate::tree::Tree;
 
 /// A name that a worker may still be working on.
@@ -80,3 +80,44 @@ impl Reserved {
 
 footprint!(Reservation: name; token, until_ms);
 footprint!(Reserved: by_token, by_time, by_name);
+
+impl Queue {
+    /// Reserves the name of a job that is about to be taken away from its worker.
+    pub(super) fn reserve_name(&mut self, number: u64, now_ms: u64) {
+        if let Some(job) = self.job(number).filter(|job| self.reserves_names && !job.name.is_empty())
+            && let State::Claimed { token, until_ms } = job.state
+            && until_ms > now_ms
+        {
+            // No client can name a token above `i64::MAX`, and several jobs may have the same one.
+            let token = if i64::try_from(token).is_ok() { token } else { u64::MAX - number };
+            let name = job.name.clone();
+            self.reserved.insert(Reservation { token, until_ms, name });
+        }
+    }
+
+    /// Whether the claim with this token was revoked while its worker had the job, and the job's name is still reserved for that worker.
+    #[must_use]
+    pub fn reserves_for(&self, token: u64) -> bool {
+        self.reserved.has_token(token)
+    }
+
+    /// Ends the reservation of `token`, and unblocks the next job with that name.
+    pub fn end_reservation(&mut self, token: u64) {
+        if let Some(name) = self.reserved.remove(token) {
+            self.unblock_next(&name);
+        }
+    }
+
+    /// A copy without reserved names, for a format that has none. A job that waits for such a name is delayed until the reservation expires.
+    #[must_use]
+    pub fn without_reservations(&self) -> Self {
+        let mut queue = self.clone();
+        for Reservation { token, until_ms, name } in self.reserved.iter_from(0) {
+            for number in self.of_name(name, false).map(|job| job.number) {
+                queue.update_job(number, |job| job.due_ms = job.due_ms.max(*until_ms));
+            }
+            queue.end_reservation(*token);
+        }
+        queue
+    }
+}

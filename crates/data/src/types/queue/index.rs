@@ -1,0 +1,119 @@
+//! Finds jobs by number, and keeps the indexes consistent with each change of a job.
+
+use std::sync::Arc;
+
+use super::{Job, JobOutcome, Queue, State, add, remove_sorted};
+
+impl Queue {
+    /// A job by its number.
+    #[must_use]
+    pub fn job(&self, number: u64) -> Option<&Job> {
+        let at = self.jobs.position(|job| job.number < number);
+        self.jobs.get(at).filter(|job| job.number == number).map(|job| &**job)
+    }
+
+    /// Iterates over the jobs whose number is at least `number`.
+    pub fn jobs_from(&self, number: u64) -> impl Iterator<Item = &Job> {
+        let at = self.jobs.position(|job| job.number < number);
+        self.jobs.range(at..self.jobs.len()).map(|job| &**job)
+    }
+
+    pub(super) fn link(&mut self, job: &Job) {
+        match job.state {
+            State::Waiting if job.task.caller.is_some() => add(&mut self.calls, job.order()),
+            State::Running => add(&mut self.calls, job.order()),
+            State::Paused { permissions } => {
+                add(&mut self.paused, ((job.task.caller.unwrap_or_default(), permissions), job.number));
+            }
+            State::Waiting => {
+                add(&mut self.waiting, job.order());
+                if job.order() <= self.ready_to {
+                    self.groups.add_ready(&job.task.group, job.claim_order());
+                }
+            }
+            State::Blocked => {}
+            State::Dependent => self.link_dependent(job),
+            State::Claimed { token, .. } => {
+                add(&mut self.claimed, job.order());
+                add(&mut self.tokens, (token, job.number));
+                self.groups.add_claimed(&job.task.group, job.order());
+            }
+            State::Ended { how: JobOutcome::DeadLetter, .. } => add(&mut self.dead_letters, job.order()),
+            State::Ended { .. } if job.saga.is_none() => add(&mut self.results, job.order()),
+            State::Ended { .. } => add(&mut self.finished_sagas, job.order()),
+        }
+        if let Some(owner) = job.owner() {
+            add(&mut self.owned, (owner, job.number));
+        }
+        if job.expires_at_ms > 0 && !job.is_finished() {
+            add(&mut self.by_deadline, (job.expires_at_ms, job.number));
+        }
+        if job.is_compensating() && !job.is_finished() {
+            add(&mut self.compensating, (0, job.number));
+        }
+        if !job.name.is_empty() {
+            add(&mut self.names[usize::from(job.is_finished())], (job.name.clone(), job.number));
+        }
+    }
+
+    pub(super) fn unlink(&mut self, job: &Job) {
+        match job.state {
+            State::Waiting if job.task.caller.is_some() => remove_sorted(&mut self.calls, &job.order()),
+            State::Running => remove_sorted(&mut self.calls, &job.order()),
+            State::Paused { permissions } => {
+                remove_sorted(
+                    &mut self.paused,
+                    &((job.task.caller.unwrap_or_default(), permissions), job.number),
+                );
+            }
+            State::Waiting => {
+                remove_sorted(&mut self.waiting, &job.order());
+                if job.order() <= self.ready_to {
+                    self.groups.remove_ready(&job.task.group, job.claim_order());
+                }
+            }
+            State::Blocked => {}
+            State::Dependent => self.unlink_dependent(job),
+            State::Claimed { token, .. } => {
+                remove_sorted(&mut self.claimed, &job.order());
+                remove_sorted(&mut self.tokens, &(token, job.number));
+                self.groups.remove_claimed(&job.task.group, job.order());
+            }
+            State::Ended { how: JobOutcome::DeadLetter, .. } => {
+                remove_sorted(&mut self.dead_letters, &job.order())
+            }
+            State::Ended { .. } if job.saga.is_none() => remove_sorted(&mut self.results, &job.order()),
+            State::Ended { .. } => remove_sorted(&mut self.finished_sagas, &job.order()),
+        }
+        if let Some(owner) = job.owner() {
+            remove_sorted(&mut self.owned, &(owner, job.number));
+        }
+        remove_sorted(&mut self.by_deadline, &(job.expires_at_ms, job.number));
+        remove_sorted(&mut self.compensating, &(0, job.number));
+        if !job.name.is_empty() {
+            remove_sorted(&mut self.names[usize::from(job.is_finished())], &(job.name.clone(), job.number));
+        }
+    }
+
+    pub(super) fn update_job(&mut self, number: u64, change: impl FnOnce(&mut Job)) {
+        let at = self.jobs.position(|job| job.number < number);
+        let Some(before) = self.jobs.get(at).filter(|job| job.number == number).cloned() else { return };
+        self.unlink(&before);
+        drop(before);
+        self.jobs.update(at, |job| change(Arc::make_mut(job)));
+        let after = self.jobs.get(at).expect("the job was just updated").clone();
+        self.link(&after);
+    }
+
+    /// Removes a job, and unblocks the next job with the same name.
+    pub(super) fn remove(&mut self, number: u64) {
+        self.fail_dependents(number);
+        let at = self.jobs.position(|job| job.number < number);
+        if self.jobs.get(at).is_some_and(|job| job.number == number)
+            && let Some(job) = self.jobs.remove(at)
+        {
+            self.unlink(&job);
+            self.unblock_next(&job.name);
+        }
+    }
+}

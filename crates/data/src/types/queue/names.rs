@@ -1,0 +1,102 @@
+//! Job names: lookup, deduplication, and the order of jobs with the same name.
+
+use quorate_inject::{Bug, is_injected};
+
+use super::{Job, Queue, State};
+
+impl Queue {
+    /// The finished or the unfinished jobs with a name.
+    pub(super) fn of_name(&self, name: &[u8], is_over: bool) -> impl Iterator<Item = &Job> {
+        let names = &self.names[usize::from(is_over)];
+        let at = names.position(|(other, _)| &**other < name);
+        let same = names.range(at..names.len()).take_while(move |(other, _)| &**other == name);
+        same.filter_map(|(_, number)| self.job(*number))
+    }
+
+    /// The unfinished jobs with a name that run one after the other. A job that waits for its dependencies is not yet among them.
+    pub(super) fn in_line(&self, name: &[u8]) -> impl Iterator<Item = &Job> {
+        self.of_name(name, false).filter(|job| job.state != State::Dependent)
+    }
+
+    /// The number of the newest finished job with a name.
+    fn last_finished(&self, name: &[u8]) -> Option<u64> {
+        let names = &self.names[1];
+        let last = names.get(names.position(|(other, _)| &**other <= name).checked_sub(1)?);
+        last.filter(|(other, _)| &**other == name).map(|(_, number)| *number)
+    }
+
+    /// Resolves a job ID from a client to job numbers. Tries the unfinished jobs with that name, then the unnamed job with that number,
+    /// then the newest finished job with that name.
+    #[must_use]
+    pub fn resolve_id(&self, id: &[u8]) -> Vec<u64> {
+        let unfinished: Vec<u64> = self.of_name(id, false).map(|job| job.number).collect();
+        if !unfinished.is_empty() {
+            return unfinished;
+        }
+        let number = std::str::from_utf8(id).ok().and_then(|id| id.parse().ok());
+        match number.and_then(|number| self.job(number)).filter(|job| job.name.is_empty()) {
+            Some(job) => vec![job.number],
+            None => self.last_finished(id).into_iter().collect(),
+        }
+    }
+
+    pub(super) fn unblock_next(&mut self, name: &[u8]) {
+        if name.is_empty()
+            || self.reserved.has_name(name)
+            || self.in_line(name).any(|job| job.state != State::Blocked)
+        {
+            return;
+        }
+        let next = self.in_line(name).next().map(|job| job.number);
+        if let Some(next) = next {
+            self.update_job(next, |job| job.state = State::Waiting);
+        }
+    }
+
+    /// Whether a job that is added under this name has to wait for another job, or for a worker.
+    pub(super) fn is_name_in_use(&self, name: &[u8]) -> bool {
+        !name.is_empty() && (self.reserved.has_name(name) || self.in_line(name).next().is_some())
+    }
+
+    /// Finds a job that makes a new job with this name redundant: one that has never been claimed, or a recurring one. A job that was
+    /// claimed does not count, because its worker may have read its input before the change that the new job is about.
+    fn find_duplicate(&self, name: &[u8], has_schedule: bool) -> Option<u64> {
+        let is_new = |job: &Job| {
+            job.tries == 0 && job.state != State::Running || is_injected(Bug::DedupAgainstRunningJob)
+        };
+        let is_same =
+            |job: &&Job| !job.schedule.is_empty() || !has_schedule && is_new(job) && job.saga.is_none();
+        self.of_name(name, false).find(is_same).filter(|_| !name.is_empty()).map(|job| job.number)
+    }
+
+    /// The job that [`Self::push`] would keep or replace instead of adding this one.
+    #[must_use]
+    pub fn duplicate_of(&self, job: &Job) -> Option<&Job> {
+        self.job(self.find_duplicate(&job.name, !job.schedule.is_empty())?)
+    }
+
+    /// Whether a saga with this name is running, or is finished and still kept.
+    #[must_use]
+    pub fn has_saga(&self, name: &[u8]) -> bool {
+        [false, true].iter().any(|over| self.of_name(name, *over).any(|job| job.saga.is_some()))
+    }
+
+    /// Whether a job name equals a step ID of an unfinished saga or, for a saga, whether one of its step IDs equals the name of an
+    /// unfinished job. IDs must be distinct because workers deduplicate by them.
+    #[must_use]
+    pub fn clashes_with_step_id(&self, name: &[u8], is_saga: bool) -> bool {
+        let is_number = |text: &[u8]| !text.is_empty() && text.iter().all(u8::is_ascii_digit);
+        if is_saga {
+            let steps = [name, b"/"].concat();
+            let names = &self.names[0];
+            let behind = names.range(names.position(|(other, _)| **other < *steps)..names.len());
+            let mut behind = behind.map_while(|(other, _)| other.strip_prefix(&steps[..]));
+            return behind.any(|rest| is_number(rest.strip_suffix(b"/undo").unwrap_or(rest)));
+        }
+        let step = name.strip_suffix(b"/undo").unwrap_or(name);
+        let slash = step.iter().rposition(|byte| *byte == b'/');
+        slash.is_some_and(|at| {
+            is_number(&step[at + 1..]) && self.of_name(&step[..at], false).any(|job| job.saga.is_some())
+        })
+    }
+}
