@@ -174,7 +174,7 @@ def test_who_changed_what_is_reported_without_secrets(make_cluster):
 def test_a_log_for_programs(make_cluster):
     node = make_cluster().add("--set", "log-format=json")
     node.wait_answers()
-    with pytest.raises(ErrorReply, match="no level"):
+    with pytest.raises(ErrorReply, match="not a log level"):
         node.call("CONFIG", "SET", "log-levels", "quorate_session=loud")
     assert node.call("CONFIG", "SET", "log-levels", "quorate_session=trace") == "OK"
     lines = [json.loads(line) for line in node.log().splitlines() if line.startswith("{")]

@@ -51,7 +51,7 @@ def snapshot_contents(folder):
     struct.pack_into("<H", data, piece + 8 + 6, 99)
     data[piece + 4 : piece + 8] = le32(crc32c(data[piece + 8 : piece + 8 + length]))
     path.write_bytes(data)
-    return path, "level 99"
+    return path, "cluster version 99"
 
 
 def log_segment(folder):
@@ -74,7 +74,7 @@ def run(folder):
 
 def level_of_entry(folder):
     raise_in_last_batch(folder, 41, 99)
-    return "log", "level 99"
+    return "log", "cluster version 99"
 
 
 def kind_of_entry(folder):

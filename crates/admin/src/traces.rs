@@ -33,13 +33,13 @@ pub fn start(endpoint: &str, every: u64, node: String) -> anyhow::Result<Tracer>
         ["http", "https"].contains(&url.scheme()),
         "otlp-endpoint {endpoint} is not an HTTP or HTTPS URL"
     );
-    let (tell, receiver) = mpsc::channel(QUEUE_CAPACITY);
+    let (sender, receiver) = mpsc::channel(QUEUE_CAPACITY);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     thread::Builder::new()
         .name("traces".to_owned())
         .spawn(move || runtime.block_on(export(receiver, url, node)))?;
     // If the collector cannot keep up, traces are dropped.
-    Ok(Tracer { every, report: Rc::new(move |passage| drop(tell.try_send(passage))) })
+    Ok(Tracer { every, report: Rc::new(move |passage| drop(sender.try_send(passage))) })
 }
 
 async fn export(mut receiver: Receiver<BatchTrace>, url: reqwest::Url, node: String) {
@@ -104,16 +104,17 @@ fn spans(passage: &BatchTrace, node: &str) -> Vec<Value> {
     };
     let (begun, done) = passage.applied;
     let mut spans = vec![span("apply", &root, INTERNAL, passage.applied)];
-    if let Some((came, sent)) = passage.submitted {
-        let mut write = span("write", "", SERVER, (came, done));
+    if let Some((arrived, sent)) = passage.submitted {
+        let mut write = span("write", "", SERVER, (arrived, done));
         write["spanId"] = root.clone().into();
         spans.extend([
             write,
-            span("gather", &root, INTERNAL, (came, sent)),
+            span("gather", &root, INTERNAL, (arrived, sent)),
             span("replicate", &root, INTERNAL, (sent, begun)),
         ]);
         for (at, client) in passage.clients.iter().enumerate() {
-            let mut write = span(&format!("write {at}"), &hex::encode(client.parent), SERVER, (came, done));
+            let mut write =
+                span(&format!("write {at}"), &hex::encode(client.parent), SERVER, (arrived, done));
             write["traceId"] = hex::encode(client.trace).into();
             write["name"] = "write".into();
             write["links"] = json!([{ "traceId": trace, "spanId": root }]);

@@ -296,7 +296,7 @@ fn describe_directory(found: &Inspection) -> String {
         let _ = writeln!(text, "{name:<18} {value}");
     }
     for why in loss_reasons(found) {
-        let _ = writeln!(text, "{:<18} {why}", "why unsure");
+        let _ = writeln!(text, "{:<18} {why}", "why recovering");
     }
     for (id, member) in &found.members {
         let _ = writeln!(text, "{:<18} {id}: {}, bus {}", "member", member.addr, member.bus);

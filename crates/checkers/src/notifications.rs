@@ -119,10 +119,10 @@ impl<'a> Model<'a> {
             KeyEffect::Removed => true,
             KeyEffect::Nothing => false,
         };
-        let told = self.exists.insert(key, false);
-        if told.is_some_and(|told| told != was_there) && !self.had_gap {
+        let notified = self.exists.insert(key, false);
+        if notified.is_some_and(|notified| notified != was_there) && !self.had_gap {
             return Err(violation(format!(
-                "change {n} deleted {key}: {was_there}; according to the notifications, the key existed: {told:?}"
+                "change {n} deleted {key}: {was_there}; according to the notifications, the key existed: {notified:?}"
             )));
         }
         Ok(())

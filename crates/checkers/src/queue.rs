@@ -308,11 +308,11 @@ mod tests {
         assert_eq!(promises(&ops, &[], &[6]), [], "the pop with an unknown outcome took 5");
         assert_eq!(promises(&[push(0, Unknown, &[1]), pop(2, 3, &[]), pop(4, 5, &[1])], &[], &[]), []);
         // The outcome of the move is unknown, but the element is in one of the lists.
-        let unsure = op(5, 0, Unknown, QueueAction::Move, &[]);
+        let in_doubt = op(5, 0, Unknown, QueueAction::Move, &[]);
         let pushed = push(0, Acknowledged, &[1]);
-        assert_eq!(promises(&[pushed.clone(), unsure.clone()], &[], &[1]), []);
-        assert_eq!(promises(&[pushed.clone(), unsure.clone()], &[1], &[]), []);
-        assert_eq!(promises(&[pushed, unsure], &[], &[]), [Promise::NoLostAck], "a move loses nothing");
+        assert_eq!(promises(&[pushed.clone(), in_doubt.clone()], &[], &[1]), []);
+        assert_eq!(promises(&[pushed.clone(), in_doubt.clone()], &[1], &[]), []);
+        assert_eq!(promises(&[pushed, in_doubt], &[], &[]), [Promise::NoLostAck], "a move loses nothing");
     }
 
     #[test]

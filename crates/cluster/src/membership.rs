@@ -667,7 +667,7 @@ impl Inner {
         match view.members.get(&id) {
             None => Outcome::Failed(format!("node {id} is not a member")),
             Some(known) if known.incarnation != member.incarnation => {
-                Outcome::Failed(format!("node {id} is a member with another data folder"))
+                Outcome::Failed(format!("node {id} is a member with another data directory"))
             }
             Some(known) if *known == member => Outcome::Done("nothing has changed".to_owned()),
             Some(known) if let Err(why) = check_region_change(view, known, &member.region) => {

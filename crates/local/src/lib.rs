@@ -146,8 +146,8 @@ pub struct LocalNode {
 impl LocalCluster {
     /// Computes the addresses and command lines of the nodes, without starting them.
     pub fn new(plan: &ClusterSpec) -> anyhow::Result<Self> {
-        let program = std::env::current_exe().context("cannot find the path of this binary")?;
-        let program = program.to_str().context("the path of this binary is not UTF-8")?.to_owned();
+        let binary = std::env::current_exe().context("cannot find the path of this binary")?;
+        let binary = binary.to_str().context("the path of this binary is not UTF-8")?.to_owned();
         let last_port = u32::from(plan.port) + u32::from(plan.nodes) - 1
             + u32::from(if plan.has_regions { regions::PROXY_OFFSET } else { PORT_OFFSETS[1] });
         ensure!(
@@ -155,8 +155,7 @@ impl LocalCluster {
             "port {} is too high: the bus of the last node would need port {last_port}",
             plan.port
         );
-        let nodes =
-            (1..=plan.nodes).map(|id| LocalNode::new(plan, &program, id)).collect::<Result<_, _>>()?;
+        let nodes = (1..=plan.nodes).map(|id| LocalNode::new(plan, &binary, id)).collect::<Result<_, _>>()?;
         let password =
             plan.sets.iter().rev().find_map(|pair| pair.strip_prefix("requirepass=")).map(str::to_owned);
         Ok(Self { secret_file: secret_file(plan), nodes, password })
@@ -407,7 +406,7 @@ fn missing(members: &[Member], wanted: usize) -> Option<String> {
 }
 
 impl LocalNode {
-    fn new(plan: &ClusterSpec, program: &str, id: u16) -> anyhow::Result<Self> {
+    fn new(plan: &ClusterSpec, binary: &str, id: u16) -> anyhow::Result<Self> {
         let place = |id: u16| plan.places.get(usize::from(id) - 1);
         let host = |id: u16| place(id).map_or("127.0.0.1", |place| &place.host);
         let addr = |port: u16| format!("{}:{port}", host(id));
@@ -418,7 +417,7 @@ impl LocalNode {
         let dir = data_dir.to_str().context("the path of the cluster's directory is not UTF-8")?;
         let mut argv = place(id).map_or_else(Vec::new, |place| place.wrapper.clone());
         argv.extend(
-            [program, "server", "--listen", &addr(port), "--data-dir", dir, "--node-id"].map(str::to_owned),
+            [binary, "server", "--listen", &addr(port), "--data-dir", dir, "--node-id"].map(str::to_owned),
         );
         argv.push(id.to_string());
         let secret = secret_file(plan);

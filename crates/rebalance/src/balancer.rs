@@ -134,7 +134,7 @@ impl Balancer {
         if self.uneven_since.get_or_insert_with(Instant::now).elapsed() >= delay {
             let decide = move |layout: &mut Layout| {
                 if layout.plan.history != wanted.history {
-                    return Err(CommandError::fixed("ERR somebody else has decided"));
+                    return Err(CommandError::fixed("ERR the plan has changed concurrently"));
                 }
                 layout.plan = wanted;
                 Ok(format!("{} slots move by themselves: {why}", layout.slots_left()))

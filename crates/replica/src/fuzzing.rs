@@ -138,7 +138,7 @@ fn append_wire(request: &AppendEntriesRequest<TypeConfig>) -> Vec<u8> {
 /// Verifies arbitrary bytes as a streamed snapshot file and as archived log. The result must not depend on the chunking.
 pub fn snapshot(bytes: &[u8], cuts: &[usize]) {
     let _judged = crate::backup::log_archive::verify_chunk(bytes);
-    let verdict = |cuts: &[usize]| {
+    let outcome = |cuts: &[usize]| {
         let mut verifier = Verifier::default();
         let mut at = 0;
         for cut in cuts.iter().copied().chain([bytes.len()]) {
@@ -148,7 +148,7 @@ pub fn snapshot(bytes: &[u8], cuts: &[usize]) {
         }
         verifier.finish()
     };
-    assert_eq!(verdict(&[]).is_ok(), verdict(cuts).is_ok());
+    assert_eq!(outcome(&[]).is_ok(), outcome(cuts).is_ok());
 }
 
 fn member() -> Member {

@@ -107,7 +107,7 @@ fn server(command: &startup::flags::Server) -> anyhow::Result<()> {
     process::large_blocks::start()?;
     args.log_startup();
     // The path is no longer known once an upgrade has replaced the file.
-    let program = std::env::current_exe();
+    let binary = std::env::current_exe();
     let result = run_with_large_stack(|| node::run(args, log_file));
     if let Err(error) = &result
         && let Some(remedy) = remedy_by_restart(error)
@@ -115,7 +115,7 @@ fn server(command: &startup::flags::Server) -> anyhow::Result<()> {
         tracing::error!("{error:#}: this node restarts, and {remedy}");
         process::log_limit::end_period();
         let mut words = std::env::args_os();
-        let mut again = std::process::Command::new(program?);
+        let mut again = std::process::Command::new(binary?);
         return Err(again.arg0(words.next().unwrap_or_default()).args(words).exec())
             .context("cannot restart");
     }

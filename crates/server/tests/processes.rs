@@ -19,8 +19,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 struct Running(Child);
 
 impl Running {
-    fn start(program: &str, args: &[&str]) -> Self {
-        let mut command = Command::new(program);
+    fn start(binary: &str, args: &[&str]) -> Self {
+        let mut command = Command::new(binary);
         command.args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::inherit());
         Self(command.spawn().unwrap())
     }

@@ -385,7 +385,7 @@ mod tests {
             sync(&mut tree, "log");
             write(&mut tree, "log", model.len() as u64, &[7; 2000]);
             tree.lose_power(&mut rng);
-            let kept = contents(&tree, "log").expect("its folder was synced");
+            let kept = contents(&tree, "log").expect("its directory was synced");
             assert_eq!(kept[..model.len()], model, "seed {seed}");
         }
     }
@@ -400,7 +400,7 @@ mod tests {
             sync_dir(&mut tree);
             write(&mut tree, "log", 0, &[7; 4 * SECTOR]);
             tree.lose_power(&mut Rng::with_seed(seed));
-            match contents(&tree, "log").expect("its folder was synced") {
+            match contents(&tree, "log").expect("its directory was synced") {
                 bytes if bytes.is_empty() => lost += 1,
                 bytes if bytes == vec![7; 4 * SECTOR] => kept += 1,
                 bytes => {

@@ -433,8 +433,8 @@ fn members_that_have_all_moved_find_each_other() {
         let reply = c.call(&mut client, &[b"GET", b"before"], 5 * SECOND).expect("an answer");
         assert_eq!(reply.as_str(), Some("1"));
         // From then on the membership says where they are.
-        let told =
+        let is_reported =
             |c: &SimCluster| c.view(1).is_some_and(|v| v.members.values().all(|m| m.bus.ends_with(":16389")));
-        assert!(c.run_until(told, 10 * SECOND), "{}", c.describe());
+        assert!(c.run_until(is_reported, 10 * SECOND), "{}", c.describe());
     }
 }

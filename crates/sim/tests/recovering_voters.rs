@@ -171,12 +171,12 @@ fn after_all_lose_power_under_everysec_the_longest_log_wins() {
 
 #[test]
 fn under_always_nothing_is_lost_when_all_lose_power() {
-    let mut unsure = 0;
+    let mut recovering_runs = 0;
     // Power is lost between the write and the end of the fsync.
     let mut slow = Settings::default();
     slow.world.disk.sync = 3 * MS..=8 * MS;
     for seed in seeds(250) {
-        if unsure == 4 {
+        if recovering_runs == 4 {
             break;
         }
         let mut c = SimCluster::with(seed, 3, slow.clone());
@@ -192,13 +192,13 @@ fn under_always_nothing_is_lost_when_all_lose_power() {
         if c.numbers().filter(|n| !on_disk(&mut c, *n).1).count() < 2 {
             continue;
         }
-        unsure += 1;
+        recovering_runs += 1;
         c.numbers().for_each(|n| c.start(n));
         assert!(c.run_until(has_leader, HEALING), "no leader, seed {seed}{}", c.describe());
         assert!(c.wait_until_equal_digests(HEALING), "seed {seed}{}", c.describe());
         assert_eq!(counter(&mut c, 2), load.last(), "seed {seed}");
     }
-    assert!(unsure > 0, "no majority was ever unsure: the test does not reach what it is about");
+    assert!(recovering_runs > 0, "no majority was ever recovering: the test does not reach what it is about");
 }
 
 #[test]

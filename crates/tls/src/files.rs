@@ -17,7 +17,7 @@ fn read(path: &Path) -> Result<Vec<u8>, String> {
     let length = std::fs::metadata(path).map_err(describe)?.len();
     if length > FILE_BYTES_MAX {
         return Err(format!(
-            "{} has {length} bytes: that is no certificate or key, which has at most 16 MiB",
+            "{} has {length} bytes: a certificate or key has at most 16 MiB",
             path.display()
         ));
     }

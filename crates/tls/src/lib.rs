@@ -207,11 +207,11 @@ impl Tls {
             let material = material.ok_or_else(no_certificate)?;
             let stream = handshake(material.http.clone(), stream).await?;
             let presented = material.http_verifier.as_ref().zip(stream.get_ref().1.peer_certificates());
-            let verdict = presented.map(|(verifier, chain)| verifier.verify(chain));
-            if let Some(Err(error)) = &verdict {
+            let verification = presented.map(|(verifier, chain)| verifier.verify(chain));
+            if let Some(Err(error)) = &verification {
                 failures::record(Link::HttpCertificate, &from.to_string(), &cause::of_tls(error, CA_FILE));
             }
-            let is_verified = matches!(verdict, Some(Ok(())));
+            let is_verified = matches!(verification, Some(Ok(())));
             let mut stream = EncryptedStream::new(stream.into())?;
             if !is_verified {
                 stream.forget_name();

@@ -39,7 +39,7 @@ fn with_grace<T>(
             {
                 at = not_after;
             }
-            verdict => break verdict?,
+            verification => break verification?,
         }
     };
     if at < now && now.as_secs() >= LOGGED.load(Ordering::Relaxed) + LOGGED_EVERY_S {

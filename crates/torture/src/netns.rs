@@ -316,13 +316,13 @@ fn tc(args: &[&str]) -> anyhow::Result<String> {
     run("tc", args)
 }
 
-fn run(program: &str, args: &[&str]) -> anyhow::Result<String> {
-    let mut command = Command::new(program);
+fn run(binary: &str, args: &[&str]) -> anyhow::Result<String> {
+    let mut command = Command::new(binary);
     // Use a separate process group, so that Ctrl-C reaches only the tool, which then has to clean up.
     command.args(args).stdin(Stdio::null()).process_group(0);
-    let output = command.output().with_context(|| format!("cannot run `{program}` (iproute2)"))?;
+    let output = command.output().with_context(|| format!("cannot run `{binary}` (iproute2)"))?;
     let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(output.status.success(), "`{program} {}` failed: {}", args.join(" "), stderr.trim());
+    ensure!(output.status.success(), "`{binary} {}` failed: {}", args.join(" "), stderr.trim());
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 

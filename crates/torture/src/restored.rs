@@ -39,9 +39,9 @@ pub(crate) fn complete_ms(addrs: &[(u64, String)], control: &Control) -> Option<
     };
     let deadline = Instant::now() + BACKUP_TIMEOUT;
     loop {
-        let told = addrs.iter().filter_map(|(_, addr)| ask(addr)).max();
-        if told.as_ref().is_some_and(|(complete, _)| *complete >= half) || Instant::now() > deadline {
-            return told;
+        let reported = addrs.iter().filter_map(|(_, addr)| ask(addr)).max();
+        if reported.as_ref().is_some_and(|(complete, _)| *complete >= half) || Instant::now() > deadline {
+            return reported;
         }
         std::thread::sleep(crate::TICK);
     }
@@ -105,11 +105,11 @@ fn compare(
     let mut found = final_state::read(&mut cluster.connect(id, START_TIMEOUT)?, events.iter(), control)?;
     found.at = at;
     cluster.stop();
-    let told = |mut violation: Violation| {
+    let annotate = |mut violation: Violation| {
         violation.what = format!("restored as of {:.0} s: {}", at.as_secs_f64(), violation.what);
         violation
     };
-    Ok(verdict::check_history(events, &found).violations.into_iter().map(told).collect())
+    Ok(verdict::check_history(events, &found).violations.into_iter().map(annotate).collect())
 }
 
 /// Truncates the history at `at`. Writes that were in flight then have an unknown outcome.

@@ -22,7 +22,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use crate::target::{Machines, PRIMARY, Route, primary};
 use quorate_local::proxy::{CallerId, Network, PortForward};
 
-const PROGRAM: &str = "redis-server";
+const BINARY: &str = "redis-server";
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -93,8 +93,8 @@ impl Redis {
     /// Starts all processes, and waits until the Sentinels agree on a primary that has all its replicas.
     pub(crate) fn start(dir: &Path, nodes: u16, stop: &StopFlag) -> anyhow::Result<(Self, Network)> {
         ensure!(nodes >= 3, "--target redis-sentinel needs at least 3 nodes: sentinels decide by majority");
-        let there = Command::new(PROGRAM).arg("--version").stdout(Stdio::null()).status();
-        there.with_context(|| format!("--target redis-sentinel needs {PROGRAM} on the PATH"))?;
+        let there = Command::new(BINARY).arg("--version").stdout(Stdio::null()).status();
+        there.with_context(|| format!("--target redis-sentinel needs {BINARY} on the PATH"))?;
         let ports = Ports { first: free_ports(nodes * 4)?, nodes };
         let port_forwards = (1..=nodes).flat_map(|id| {
             [
@@ -234,13 +234,13 @@ impl Machine {
         for (at, file) in FILES.iter().enumerate() {
             let log =
                 File::options().append(true).create(true).open(self.dir.join(file).with_extension("log"))?;
-            let mut command = Command::new(PROGRAM);
+            let mut command = Command::new(BINARY);
             command.arg(self.dir.join(file)).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
             if at == 1 {
                 command.arg("--sentinel");
             }
             command.process_group(0);
-            self.processes[at] = Some(command.spawn().with_context(|| format!("starting {PROGRAM}"))?);
+            self.processes[at] = Some(command.spawn().with_context(|| format!("starting {BINARY}"))?);
         }
         Ok(())
     }

@@ -137,9 +137,9 @@ impl Machines for LocalCluster {
         let works = || -> anyhow::Result<bool> {
             let mut client = self.connect(id, POLL_TIMEOUT)?;
             client.expect(&["SET", "torture:works", &id.to_string()])?;
-            let told = client.expect(&["CONFIG", "GET", "replication-factor"])?;
+            let reported = client.expect(&["CONFIG", "GET", "replication-factor"])?;
             let wanted: usize =
-                told.as_array().and_then(|pair| pair.last()?.as_str()).unwrap_or_default().parse()?;
+                reported.as_array().and_then(|pair| pair.last()?.as_str()).unwrap_or_default().parse()?;
             let voters: Vec<_> =
                 admin::members(&mut client)?.iter().filter(|m| m.is_voter()).map(|m| m.id).collect();
             let have_copies =

@@ -273,7 +273,7 @@ fn parse_percentiles(text: &str) -> Result<String, String> {
 fn parse_events(text: &str) -> Result<NotifyFlags, String> {
     NotifyFlags::parse(text).ok_or_else(|| {
         let reason = match text.contains('m') {
-            true => "Keymiss events (m) are not told: a miss is a read, and reads are not in the log",
+            true => "Keymiss events (m) are not published: a miss is a read, and reads are not in the log",
             false => "Invalid event class character. Use 'Ag$lshzxeKEtdnSTIV'.",
         };
         reason.to_owned()
@@ -388,7 +388,7 @@ mod tests {
         }
         assert!(parse("KEq").unwrap_err().starts_with("Invalid event class character."));
         assert!(parse("K E").unwrap_err().starts_with("Invalid event class character."));
-        assert!(parse("KEAm").unwrap_err().starts_with("Keymiss events (m) are not told"));
+        assert!(parse("KEAm").unwrap_err().starts_with("Keymiss events (m) are not published"));
     }
 
     #[test]

@@ -42,7 +42,7 @@ impl Origin {
         while let Some(prefix) = words.next() {
             if prefix.contains('=') || prefix.contains("://") {
                 return Err(format!(
-                    "{prefix} stands where a prefix of keys should: PREFIX URL [ttl=MS] [write=behind|through]"
+                    "{prefix} is not a key prefix: PREFIX URL [ttl=MS] [write=behind|through]"
                 ));
             }
             let wrong = |why: &str| format!("the origin of {prefix} {why}");
@@ -98,7 +98,7 @@ fn check_url(url: &str) -> Result<(), &'static str> {
         return Err("has a password in its URL, which CONFIG GET would show");
     }
     if path.contains('#') {
-        return Err("has a # in its URL: the source would not see what stands behind it");
+        return Err("has a # in its URL: the origin would not receive what follows it");
     }
     Ok(())
 }
@@ -121,7 +121,7 @@ mod tests {
     #[test]
     fn what_is_wrong_is_named() {
         for (text, why) in [
-            ("http://h/", "http://h/ stands where a prefix of keys should"),
+            ("http://h/", "http://h/ is not a key prefix"),
             ("user:", "the origin of user: has no URL"),
             ("user: ftp://h/", "begins with http:// or https://"),
             ("user: http://h", "a / behind the host"),

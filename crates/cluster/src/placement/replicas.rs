@@ -118,13 +118,13 @@ impl ReplicaPlacement {
             }
         }
         let has_room = |id: NodeId| {
-            let would_hold = |shard: u32| {
+            let would_host = |shard: u32| {
                 shard as usize == at + 1 || self.of(shard).is_none_or(|voters| voters.contains(&id))
             };
             *most == 0
                 || (0..)
                     .zip(shards)
-                    .filter(|(shard, _)| would_hold(*shard))
+                    .filter(|(shard, _)| would_host(*shard))
                     .map(|(_, bytes)| bytes)
                     .sum::<u64>()
                     <= *most
@@ -161,11 +161,11 @@ impl ReplicaPlacement {
             return Some((0, more, "it has too few replicas"));
         }
         if voters.len() > input.replication_factor | 1 {
-            let may_go =
+            let removable =
                 members.iter().filter(|m| m.is_voter && input.has_data_in_each_majority(&without(m.id)));
-            let goes = may_go
+            let to_remove = removable
                 .max_by_key(|m| (m.down_for.is_some(), m.role == Role::Witness, voters_in_zone(m, voters)))?;
-            return Some((3, without(goes.id), "it has more replicas than replication-factor"));
+            return Some((3, without(to_remove.id), "it has more replicas than replication-factor"));
         }
         let mut prefs = prefs.clone();
         prefs

@@ -91,7 +91,7 @@ impl Cluster {
                 let otherwise = if *log == 0 {
                     "restore a backup"
                 } else {
-                    "give up its slots at a node that is no witness"
+                    "give up its slots at a node that is not a witness"
                 };
                 return Err(format!(
                     "no reachable node has a copy of log {log}. Start one of its nodes, or {otherwise}"

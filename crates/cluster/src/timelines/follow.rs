@@ -66,7 +66,7 @@ pub(super) fn learn_lineage(identity: &Identity, other: &Announcement) -> io::Re
 
 /// Durably makes the transition [`Transition::Stop`].
 pub(super) fn stop_for_good(identity: &Identity, later: &Announcement) -> io::Result<()> {
-    tracing::error!("the node at {} is on a later timeline, of which this node is no member", later.bus);
+    tracing::error!("the node at {} is on a later timeline, of which this node is not a member", later.bus);
     identity.update_timeline(|own| {
         (own.is_fenced, own.superseded_by) = (true, Some(later.timeline.ancestry.clone()))
     })

@@ -51,7 +51,7 @@ impl Survey {
         match self.newest() {
             newest if newest.members.values().any(|member| self.own.is_of(member)) => Ok(()),
             newest => Err(format!(
-                "this node is no member in the most recent log, which the node at {} has",
+                "this node is not a member in the most recent log, which the node at {} has",
                 newest.announcement.bus
             )),
         }

@@ -53,7 +53,7 @@ pub(crate) fn decode_entry(record: quorate_log::Entry) -> io::Result<Entry> {
         }
         k => {
             return Err(other_version(format!(
-                "log entry {} is of kind {k}, this version knows kinds up to {}",
+                "log entry {} is of kind {k}, this release supports kinds up to {}",
                 record.index,
                 EntryKind::Membership as u8
             )));

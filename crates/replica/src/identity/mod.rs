@@ -173,7 +173,7 @@ impl KnownMembers {
         }
         if self.newest(id).is_some_and(|newest| is_older(run, newest)) && !is_injected(Bug::ReusedIdentity) {
             return Err(format!(
-                "node {id} was started anew elsewhere: what its earlier run says counts no more"
+                "node {id} was restarted elsewhere: messages from its earlier run are rejected"
             ));
         }
         Ok(())
@@ -607,8 +607,8 @@ impl Identity {
         if why.starts_with(COPY_PREFIX) {
             self.copied.send_replace(Some(why.to_owned()));
         }
-        let (all, was_told) = &*self.all_distrusted;
-        if was_told.swap(true, Ordering::Relaxed) {
+        let (all, was_set) = &*self.all_distrusted;
+        if was_set.swap(true, Ordering::Relaxed) {
             self.distrusted.notify_one();
         } else {
             all.lock().expect("not poisoned").iter().for_each(|shard| shard.notify_one());

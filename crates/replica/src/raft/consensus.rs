@@ -178,9 +178,9 @@ impl Consensus {
 
     /// Records that this shard has recovered. Once all shards have, the shared log is marked as trusted (R49).
     pub(crate) fn mark_recovered(&self) {
-        let mut unsure = self.node_shared.recovering.lock().expect("not poisoned");
-        unsure.remove(&self.identity.shard());
-        if unsure.is_empty() {
+        let mut recovering = self.node_shared.recovering.lock().expect("not poisoned");
+        recovering.remove(&self.identity.shard());
+        if recovering.is_empty() {
             self.log.clear_suspicion(Box::new(|_| ()));
         }
     }

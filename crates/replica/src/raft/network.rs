@@ -153,7 +153,7 @@ fn unreachable(e: &io::Error) -> RPCError<TypeConfig> {
 fn unexpected(response: Response) -> RPCError<TypeConfig> {
     let text = match response {
         Response::Failed(why) => why,
-        other => format!("an answer that does not fit: {other:?}"),
+        other => format!("unexpected response: {other:?}"),
     };
     RPCError::Network(NetworkError::new(&AnyError::error(text)))
 }

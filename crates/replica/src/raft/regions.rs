@@ -72,7 +72,7 @@ pub(super) fn region_response(response: Response) -> io::Result<RegionResponse> 
     match response {
         Response::Region(response) => Ok(response),
         Response::Refused(why) => Err(io::Error::other(why)),
-        other => Err(io::Error::other(format!("an answer that does not fit: {other:?}"))),
+        other => Err(io::Error::other(format!("unexpected response: {other:?}"))),
     }
 }
 

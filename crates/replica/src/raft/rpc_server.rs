@@ -54,7 +54,8 @@ const RESPONSES_MAX: usize = 1024;
 /// The maximum number of rejected nodes remembered to deduplicate warnings.
 const REFUSED_MAX: usize = 64;
 /// The error for a leader whose messages this node cannot accept without risking a promise of its lost vote.
-const VOTE_LOST: &str = "this node has lost its vote: it takes no part before all voters have answered it";
+const VOTE_LOST: &str =
+    "this node has lost its vote: it does not participate until all voters have responded";
 
 /// The RPC server of one shard.
 pub(crate) struct RpcServer {

@@ -63,13 +63,8 @@ impl PendingMessages {
 
 impl Default for EventSink {
     fn default() -> Self {
-        let (on_news, takes_time) = (Rc::new(|_: &[KeyspaceEvent], _: &[u64]| ()), Rc::new(|_| false));
-        Self {
-            interest: Rc::default(),
-            on_events: on_news,
-            is_slow: takes_time,
-            pending: PendingMessages::default(),
-        }
+        let (on_events, takes_time) = (Rc::new(|_: &[KeyspaceEvent], _: &[u64]| ()), Rc::new(|_| false));
+        Self { interest: Rc::default(), on_events, is_slow: takes_time, pending: PendingMessages::default() }
     }
 }
 
@@ -97,12 +92,12 @@ impl EventDispatcher {
 
     /// Call after applying an entry. `authors` has the local client ID of each command.
     pub(crate) fn after_apply(&mut self, keyspace: &mut Keyspace, authors: &[u64]) -> Vec<KeyspaceEvent> {
-        let news = keyspace.take_events();
-        if !news.is_empty() {
-            (self.sink.on_events)(&news, authors);
+        let events = keyspace.take_events();
+        if !events.is_empty() {
+            (self.sink.on_events)(&events, authors);
         }
         self.deliver(keyspace.index());
-        news
+        events
     }
 
     /// Whether delivering a message may be slow.

@@ -121,7 +121,7 @@ pub(super) fn check_level(keyspace: &Keyspace, identity: &Identity) -> io::Resul
         return Ok(());
     }
     Err(other_version(format!(
-        "the snapshot is at level {level}, but this version supports levels up to {newest}"
+        "the snapshot is at cluster version {level}, but this release supports cluster versions up to {newest}"
     )))
 }
 

@@ -113,7 +113,7 @@ impl Dialer {
         if self.identity.shard() != ShardId(0)
             && extension.is_none_or(|extension| extension.newest < SHARDS_SINCE_LEVEL)
         {
-            let why = "it does not know of shards: start it with a newer version".to_owned();
+            let why = "it does not support shards: start it with a newer version".to_owned();
             return Err(Denied::proven(why));
         }
         let is_home = self.identity.is_member_address(hello.to, addr);
@@ -206,16 +206,16 @@ impl Peers {
         let is_first = self.identity().is_shard_zero();
         let peer = links.entry(id).or_insert_with(|| {
             let route = self.make_route(id, member);
-            let telling = is_first.then(|| {
-                let telling =
+            let subscriber_task = is_first.then(|| {
+                let subscriber_task =
                     self.subscriber_counts.clone().send_counts(self.dialer.clone(), id, route.addr.clone());
-                AbortOnDrop(tokio::spawn(telling).abort_handle())
+                AbortOnDrop(tokio::spawn(subscriber_task).abort_handle())
             });
             let (home, waits_since, missed, refused) = Default::default();
             Peer {
                 member_addr: home,
                 route,
-                _subscriber_task: telling,
+                _subscriber_task: subscriber_task,
                 waits_since,
                 last_failure: missed,
                 refused,

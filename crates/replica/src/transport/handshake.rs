@@ -187,7 +187,7 @@ where
             Ok(answer.map(|credentials| PeerInfo { credentials, extension: their_tail }))
         }
         Welcome::Proven { .. } => Err(Denied::unproven(
-            "it does not prove that it knows the cluster secret: another program is listening there or intercepting the connection"
+            "it does not prove that it knows the cluster secret: another process is listening there or intercepting the connection"
                 .to_owned(),
         )),
         Welcome::WrongSecret => Err(Denied::unproven(WRONG_SECRET.to_owned())),

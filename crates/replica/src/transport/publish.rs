@@ -271,7 +271,7 @@ mod tests {
             let receiving = tokio::spawn(async move { inbox.receive(1, reader, || Ok(())).await });
             (MessageWriter::new(near), receiving)
         };
-        let ((mut first, ended), (mut second, _goes_on)) = (connect(), connect());
+        let ((mut first, ended), (mut second, _still_open)) = (connect(), connect());
         tokio::task::yield_now().await;
         for later in [true, false, true] {
             let writer = if later { &mut second } else { &mut first };

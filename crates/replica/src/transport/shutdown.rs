@@ -49,16 +49,16 @@ impl Drop for ShutdownGuard {
     }
 }
 
-/// Waits until `holds` is true, checking it whenever `news` is notified.
-pub(crate) async fn until(news: &Notify, holds: impl Fn() -> bool) {
+/// Waits until `condition` is true, checking it whenever `changed` is notified.
+pub(crate) async fn until(changed: &Notify, condition: impl Fn() -> bool) {
     loop {
-        let told = news.notified();
-        tokio::pin!(told);
-        told.as_mut().enable();
-        if holds() {
+        let notified = changed.notified();
+        tokio::pin!(notified);
+        notified.as_mut().enable();
+        if condition() {
             return;
         }
-        told.await;
+        notified.await;
     }
 }
 

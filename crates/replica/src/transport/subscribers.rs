@@ -150,13 +150,13 @@ impl ClusterSubscribers {
 
     async fn send_counts_over(&self, c: Connection, to: NodeId) -> io::Error {
         let Connection { mut reader, mut writer, .. } = c;
-        let mut told = 0;
+        let mut last_sent = 0;
         loop {
             let (changes, newest) = {
                 let mut own = self.own();
-                (own.after(told, to), own.number)
+                (own.after(last_sent, to), own.number)
             };
-            told = changes.last().map_or(newest, |(last, _)| *last);
+            last_sent = changes.last().map_or(newest, |(last, _)| *last);
             if !changes.is_empty() {
                 for (_, change) in &changes {
                     writer.push(&[&change.head(), &change.name]);
@@ -170,7 +170,7 @@ impl ClusterSubscribers {
                 biased;
                 // The peer sends nothing, so this only detects a closed connection.
                 end = reader.next() => return end.err().unwrap_or_else(|| io::ErrorKind::UnexpectedEof.into()),
-                () = self.changed_after(told) => {}
+                () = self.changed_after(last_sent) => {}
             }
         }
     }
@@ -216,11 +216,11 @@ impl LocalCounts {
         number
     }
 
-    /// The next changes for a peer that has everything up to `told`.
-    fn after(&mut self, told: u64, peer: NodeId) -> Vec<(u64, Change)> {
-        self.sent.insert(peer, told);
+    /// The next changes for a peer that has everything up to `last_sent`.
+    fn after(&mut self, last_sent: u64, peer: NodeId) -> Vec<(u64, Change)> {
+        self.sent.insert(peer, last_sent);
         self.forget_ended();
-        let next = self.changes.range(told + 1..).take(CHANGES_PER_WRITE);
+        let next = self.changes.range(last_sent + 1..).take(CHANGES_PER_WRITE);
         next.map(|(number, change)| (*number, change.clone())).collect()
     }
 

@@ -284,8 +284,8 @@ impl Failure {
                  before you write it again"
             }
             Self::Held => {
-                "CLUSTERDOWN HELD the command was not applied: transactions over several shards hold what it needs: very many \
-                 want the same keys, or one waits for a shard without a majority. It is safe to retry"
+                "CLUSTERDOWN HELD the command was not applied: cross-shard transactions have locked what it needs: many contend for \
+                 the same keys, or one waits for a shard without a majority. It is safe to retry"
             }
             Self::Overloaded => {
                 "CLUSTERDOWN OVERLOADED the command was not applied: too many writes wait already. Retry later, or send less \

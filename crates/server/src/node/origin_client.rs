@@ -34,7 +34,7 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'
 struct QueuedRequest {
     prefix: Arc<str>,
     url: Url,
-    errand: OriginRequest,
+    request: OriginRequest,
     answer: oneshot::Sender<Result<OriginResponse, String>>,
 }
 
@@ -84,11 +84,11 @@ impl OriginTransport for HttpOriginClient {
         &self,
         origin: &Origin,
         name: &[u8],
-        errand: OriginRequest,
+        request: OriginRequest,
     ) -> BoxFuture<'static, Result<OriginResponse, String>> {
         let (answer, answered) = oneshot::channel();
         let sent = address(origin, name).map_err(|error| error.to_string()).map(|url| {
-            let _ = self.queue.send(QueuedRequest { prefix: origin.prefix.clone(), url, errand, answer });
+            let _ = self.queue.send(QueuedRequest { prefix: origin.prefix.clone(), url, request, answer });
         });
         Box::pin(async move {
             sent?;
@@ -114,8 +114,8 @@ fn address(origin: &Origin, name: &[u8]) -> anyhow::Result<Url> {
 
 async fn send_request(client: Client, memory: Budget, tally: OriginCounters, queued: QueuedRequest) {
     let begun = Instant::now();
-    let is_get = queued.errand == OriginRequest::Get;
-    let request = match queued.errand {
+    let is_get = queued.request == OriginRequest::Get;
+    let request = match queued.request {
         // A request without this header accepts every content coding.
         OriginRequest::Get => client.get(queued.url).header(ACCEPT_ENCODING, "identity"),
         OriginRequest::Put(value, token) => {

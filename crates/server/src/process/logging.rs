@@ -156,9 +156,9 @@ const LEVELS: &str = "log-levels";
 /// Parses `log-levels` into pairs of target and level.
 fn parse_levels(text: &str) -> Result<Vec<(String, LevelFilter)>, String> {
     let one = |part: &str| {
-        let (name, level) = part.split_once('=').ok_or_else(|| format!("'{part}' is not PART=LEVEL"))?;
+        let (name, level) = part.split_once('=').ok_or_else(|| format!("'{part}' is not MODULE=LEVEL"))?;
         let level = level.trim().parse().map_err(|_| {
-            format!("'{}' is no level: there are off, error, warn, info, debug and trace", level.trim())
+            format!("'{}' is not a log level: use off, error, warn, info, debug or trace", level.trim())
         })?;
         Ok((name.trim().to_owned(), level))
     };
@@ -226,7 +226,8 @@ mod tests {
             !targets.would_enable("quorate_session", &Level::DEBUG)
                 && !targets.would_enable("openraft", &Level::ERROR)
         );
-        for (wrong, expected) in [("quorate", "PART=LEVEL"), ("quorate=loud", "'loud' is no level")] {
+        for (wrong, expected) in [("quorate", "MODULE=LEVEL"), ("quorate=loud", "'loud' is not a log level")]
+        {
             assert!(super::parse_levels(wrong).unwrap_err().contains(expected), "{wrong}");
         }
     }

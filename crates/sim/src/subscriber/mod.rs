@@ -329,8 +329,8 @@ impl Subscriber {
 
     /// Publishes a message from a script, so that it goes through the log.
     pub fn publish_in_log(&mut self) {
-        let told = std::str::from_utf8(LOG_MESSAGE_COUNTER).expect("ASCII");
-        self.send(&["EVAL", PUBLISH_IN_LOG, "1", told, LOG_CHANNEL], Pending::PublishInLog);
+        let counter = std::str::from_utf8(LOG_MESSAGE_COUNTER).expect("ASCII");
+        self.send(&["EVAL", PUBLISH_IN_LOG, "1", counter, LOG_CHANNEL], Pending::PublishInLog);
     }
 
     fn send_preamble(&mut self, words: &[&str]) -> bool {

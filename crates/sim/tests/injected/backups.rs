@@ -51,7 +51,7 @@ fn write_behind_a_syncing_snapshot(seed: u64) -> Vec<Violation> {
         .world()
         .disk(machine)
         .set_profile(DiskProfile { sync: 200 * MS..=300 * MS, ..DiskProfile::default() });
-    lab.tell(line, &[b"BGSAVE"]);
+    lab.call_unrecorded(line, &[b"BGSAVE"]);
     lab.run_for(50 * MS);
     assert!(lab.write(line, "behind"));
     assert_eq!(lab.c.stats(1).expect("it runs").snapshots, 0, "it is still being synced");

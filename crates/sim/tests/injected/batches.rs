@@ -87,7 +87,7 @@ pub(crate) fn picks_after_a_snapshot(seed: u64) -> Vec<Violation> {
     lab.run_for(SECOND);
     for _ in 0..10 {
         for command in [&b"MULTI"[..], b"RANDOMKEY", b"EXEC"] {
-            lab.tell(line, &[command]);
+            lab.call_unrecorded(line, &[command]);
         }
     }
     lab.check_history(&[1, 2, 3])
@@ -98,13 +98,13 @@ pub(crate) fn order_after_a_snapshot(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, snapshots());
     let [leader, _, fresh] = lab.roles()[..] else { unreachable!("three nodes") };
     let line = lab.connect(leader);
-    lab.tell(line, &[b"SADD", b"set", b"one", b"two", b"three", b"four"]);
+    lab.call_unrecorded(line, &[b"SADD", b"set", b"one", b"two", b"three", b"four"]);
     fill(&mut lab, line);
     lab.c.restart(fresh);
     lab.run_for(SECOND);
     let script =
         &b"for _, m in ipairs(redis.call('SMEMBERS', KEYS[1])) do redis.call('RPUSH', KEYS[2], m) end"[..];
-    lab.tell(line, &[b"EVAL", script, b"2", b"set", b"list"]);
+    lab.call_unrecorded(line, &[b"EVAL", script, b"2", b"set", b"list"]);
     lab.check_history(&[1, 2, 3])
 }
 

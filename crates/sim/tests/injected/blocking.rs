@@ -28,7 +28,7 @@ pub(crate) fn leader_of_a_blocked_client_dies(seed: u64) -> Vec<Violation> {
     let pushing = lab.connect(b);
     for value in 1..=ELEMENTS {
         let begin = lab.c.now();
-        let reply = lab.tell(pushing, &[b"RPUSH", b"queue", value.to_string().as_bytes()]);
+        let reply = lab.call_unrecorded(pushing, &[b"RPUSH", b"queue", value.to_string().as_bytes()]);
         let fate = fate(reply.as_ref());
         ops.push(QueueOp {
             begin,
@@ -51,7 +51,7 @@ pub(crate) fn leader_of_a_blocked_client_dies(seed: u64) -> Vec<Violation> {
 /// What is left is taken into account, and each element has to have gone one way.
 fn judge(mut lab: Lab, line: usize, ops: Vec<QueueOp>) -> Vec<Violation> {
     lab.run_for(SECOND);
-    let rest = lab.tell(line, &[b"LRANGE", b"queue", b"0", b"-1"]);
+    let rest = lab.call_unrecorded(line, &[b"LRANGE", b"queue", b"0", b"-1"]);
     let rest = rest.as_ref().and_then(Value::as_array).unwrap_or_default();
     let left =
         rest.iter().map(|value| value.as_str().and_then(|text| text.parse().ok()).expect("an element"));
@@ -98,7 +98,7 @@ fn node_with_blocked_clients_dies(seed: u64, role: usize) -> Vec<Violation> {
     let pushing = lab.connect(pushes);
     for value in 1..=ELEMENTS {
         let begin = lab.c.now();
-        let reply = lab.tell(pushing, &[b"RPUSH", b"queue", value.to_string().as_bytes()]);
+        let reply = lab.call_unrecorded(pushing, &[b"RPUSH", b"queue", value.to_string().as_bytes()]);
         let (end, fate, act) = (lab.c.now(), fate(reply.as_ref()), QueueAction::Push(vec![value]));
         ops.push(QueueOp { begin, end, outcome: fate, action: act, returned: Vec::new() });
     }

@@ -13,13 +13,13 @@ fn leader_from_another_day(seed: u64, ahead_ms: i64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default());
     let [first, wrong, third] = lab.roles()[..] else { unreachable!("three nodes") };
     let line = lab.connect(first);
-    lab.tell(line, &[b"LOCK", b"job", b"3600000"]);
+    lab.call_unrecorded(line, &[b"LOCK", b"job", b"3600000"]);
     let machine = lab.c.machine(wrong);
     lab.c.world().step_wall(machine, ahead_ms);
     lab.c.restart(wrong);
     lab.run_for(SECOND);
     let mut found = Vec::new();
-    let status = lab.tell(line, &[b"QUORATE", b"STATUS"]).expect("a whole cluster");
+    let status = lab.call_unrecorded(line, &[b"QUORATE", b"STATUS"]).expect("a whole cluster");
     let warnings = status.as_array().and_then(|fields| fields.last()?.as_array()).unwrap_or_default();
     let name = format!("the clock of node {wrong} ");
     if !warnings.iter().any(|warning| warning.as_str().is_some_and(|text| text.contains(&name))) {
@@ -29,10 +29,10 @@ fn leader_from_another_day(seed: u64, ahead_ms: i64) -> Vec<Violation> {
     for leader in [wrong, third] {
         lab.hand_over(leader);
         let line = lab.connect(leader);
-        lab.tell(line, &[b"SET", b"short", b"1", b"PX", b"300"]);
+        lab.call_unrecorded(line, &[b"SET", b"short", b"1", b"PX", b"300"]);
         lab.run_for(SECOND);
-        let there =
-            [&b"job"[..], b"short"].map(|key| lab.tell(line, &[b"EXISTS", key]).and_then(|n| n.as_int()));
+        let there = [&b"job"[..], b"short"]
+            .map(|key| lab.call_unrecorded(line, &[b"EXISTS", key]).and_then(|n| n.as_int()));
         if there != [Some(1), Some(0)] {
             let what = format!(
                 "node {leader} leads, and a lock for an hour and a key for 300 ms are there: {there:?}"

@@ -66,20 +66,23 @@ fn snapshots_during_transfers(seed: u64) -> Vec<Violation> {
     let mut counts = std::collections::BTreeSet::new();
     for round in 0..60 {
         let has_history = round >= 30;
-        lab.tell(reader, &[b"CONFIG", b"SET", b"history-keep", if has_history { b"9" } else { b"0" }]);
+        lab.call_unrecorded(
+            reader,
+            &[b"CONFIG", b"SET", b"history-keep", if has_history { b"9" } else { b"0" }],
+        );
         let time = lab
-            .tell(reader, &[b"QUORATE", b"SNAPSHOT"])
+            .call_unrecorded(reader, &[b"QUORATE", b"SNAPSHOT"])
             .and_then(|time| time.as_int())
             .expect("it opens")
             .to_string();
-        let first = text(lab.tell(reader, &[b"GET", a]));
+        let first = text(lab.call_unrecorded(reader, &[b"GET", a]));
         lab.run_for(7 * MS * (round % 7));
-        let mut seen = vec![text(lab.tell(reader, &[b"GET", b]))];
-        lab.tell(reader, &[b"QUORATE", b"SNAPSHOT", b"END"]);
+        let mut seen = vec![text(lab.call_unrecorded(reader, &[b"GET", b]))];
+        lab.call_unrecorded(reader, &[b"QUORATE", b"SNAPSHOT", b"END"]);
         if has_history {
-            seen.extend(
-                [a, b].map(|key| text(lab.tell(reader, &[b"QUORATE", b"AT", time.as_bytes(), b"GET", key]))),
-            );
+            seen.extend([a, b].map(|key| {
+                text(lab.call_unrecorded(reader, &[b"QUORATE", b"AT", time.as_bytes(), b"GET", key]))
+            }));
         }
         if seen.iter().any(|other| *other != first) {
             return vec![Violation {
@@ -99,8 +102,8 @@ fn read_after_the_commit_record(seed: u64) -> Vec<Violation> {
     let (a, b) = (key_in(1, "a"), key_in(2, "b"));
     let line = lab.connect_readonly(2);
     lab.delay(2, 3, 50 * MS);
-    lab.tell(line, &[b"MSET", a.as_bytes(), b"new", b.as_bytes(), b"new"]);
-    let seen = text(lab.tell(line, &[b"GET", b.as_bytes()]));
+    lab.call_unrecorded(line, &[b"MSET", a.as_bytes(), b"new", b.as_bytes(), b"new"]);
+    let seen = text(lab.call_unrecorded(line, &[b"GET", b.as_bytes()]));
     let mut violations = lab.c.violations().to_vec();
     if seen != "new" {
         let what = format!("{seen:?} was read behind MSET on the same connection");
@@ -115,9 +118,9 @@ fn read_in_a_pipeline_after_the_commit_record(seed: u64) -> Vec<Violation> {
     let (a, b, free) = (key_in(1, "a"), key_in(2, "b"), key_in(2, "c"));
     let (driver, reader) = (lab.connect(1), lab.connect(3));
     lab.delay(1, 3, 50 * MS);
-    lab.tell(driver, &[b"MSET", a.as_bytes(), b"new", b.as_bytes(), b"new"]);
+    lab.call_unrecorded(driver, &[b"MSET", a.as_bytes(), b"new", b.as_bytes(), b"new"]);
     lab.post(reader, &[b"SET", free.as_bytes(), b"1"]);
-    let _done = lab.tell(reader, &[b"GET", b.as_bytes()]);
+    let _done = lab.call_unrecorded(reader, &[b"GET", b.as_bytes()]);
     let seen = text(lab.hear(reader));
     let mut violations = lab.c.violations().to_vec();
     if seen != "new" {
@@ -136,14 +139,14 @@ fn majority_is_lost_while_a_transaction_waits(seed: u64) -> Vec<Violation> {
     lab.post(first, &[b"MSET", a.as_bytes(), b"1", b.as_bytes(), b"1"]);
     lab.run_for(300 * MS);
     let began = lab.c.now();
-    let answer = lab.tell(second, &[b"MSET", a.as_bytes(), b"2", b.as_bytes(), b"2"]);
+    let answer = lab.call_unrecorded(second, &[b"MSET", a.as_bytes(), b"2", b.as_bytes(), b"2"]);
     let waited = lab.c.now() - began;
     assert!(format!("{answer:?}").contains("NOQUORUM"), "{answer:?}");
     lab.heal();
     lab.run_for(5 * SECOND);
     // The node has closed the connection while it had no quorum (R199).
     let third = lab.connect(1);
-    let done = text(lab.tell(third, &[b"MSET", a.as_bytes(), b"3", b.as_bytes(), b"3"]));
+    let done = text(lab.call_unrecorded(third, &[b"MSET", a.as_bytes(), b"3", b.as_bytes(), b"3"]));
     assert_eq!(done, "OK", "what it had asked for is released");
     let mut violations = lab.c.violations().to_vec();
     if waited > 1400 * MS {
@@ -243,13 +246,13 @@ fn transaction_publishes(seed: u64) -> Vec<Violation> {
     let mut lab = lab(seed, Settings::default());
     let (a, b) = (key_in(1, "a"), key_in(2, "b"));
     let (listener, writer) = (lab.connect(3), lab.connect(1));
-    lab.tell(listener, &[b"SUBSCRIBE", b"news"]);
+    lab.call_unrecorded(listener, &[b"SUBSCRIBE", b"news"]);
     lab.run_for(SECOND / 2);
     for line in [&[&b"MULTI"[..]][..], &[b"SET", a.as_bytes(), b"1"], &[b"SET", b.as_bytes(), b"1"]] {
-        lab.tell(writer, line);
+        lab.call_unrecorded(writer, line);
     }
-    lab.tell(writer, &[b"PUBLISH", b"news", b"hello"]);
-    lab.tell(writer, &[b"EXEC"]);
+    lab.call_unrecorded(writer, &[b"PUBLISH", b"news", b"hello"]);
+    lab.call_unrecorded(writer, &[b"EXEC"]);
     lab.run_for(SECOND);
     let heard = lab.values(listener);
     let mut violations = lab.c.violations().to_vec();
@@ -266,7 +269,7 @@ fn pipeline_meets_lock(seed: u64) -> Vec<Violation> {
     let (held, free, other) = (key_in(1, "a"), key_in(1, "c"), key_in(2, "b"));
     let (driver, writer) = (lab.connect(1), lab.connect(2));
     lab.delay(1, 3, 100 * MS);
-    lab.tell(driver, &[b"PING"]);
+    lab.call_unrecorded(driver, &[b"PING"]);
     lab.post(driver, &[b"MSET", held.as_bytes(), b"0", other.as_bytes(), b"0"]);
     lab.run_for(20 * MS);
     lab.post(writer, &[b"SET", held.as_bytes(), b"1"]);
@@ -290,7 +293,7 @@ fn node_stalls_with_locks(seed: u64) -> Vec<Violation> {
     let mut violations = Vec::new();
     for round in 0..8 {
         let old = format!("{round}:old");
-        lab.tell(writer, &[b"MSET", a, old.as_bytes(), b, old.as_bytes()]);
+        lab.call_unrecorded(writer, &[b"MSET", a, old.as_bytes(), b, old.as_bytes()]);
         lab.delay(1, 3, 1500 * MS);
         for line in [&[&b"MULTI"[..]][..], &[b"GET", a], &[b"GET", b], &[b"EXEC"]] {
             lab.post(reader, line);
@@ -299,7 +302,7 @@ fn node_stalls_with_locks(seed: u64) -> Vec<Violation> {
         let machine = lab.c.machine(1);
         lab.c.world().pause(machine);
         let new = format!("{round}:new");
-        lab.tell(writer, &[b"MSET", a, new.as_bytes(), b, new.as_bytes()]);
+        lab.call_unrecorded(writer, &[b"MSET", a, new.as_bytes(), b, new.as_bytes()]);
         lab.run_for(SECOND);
         lab.no_delays();
         lab.c.world().resume(machine);
@@ -326,7 +329,7 @@ fn power_loss_between_two_shards(seed: u64) -> Vec<Violation> {
     while lab.c.now() < end {
         n += 1;
         let n = n.to_string();
-        lab.tell(line, &[b"MSET", a.as_bytes(), n.as_bytes(), b.as_bytes(), n.as_bytes()]);
+        lab.call_unrecorded(line, &[b"MSET", a.as_bytes(), n.as_bytes(), b.as_bytes(), n.as_bytes()]);
     }
     let nodes: Vec<usize> = lab.c.numbers().collect();
     lab.c.forget_entries_after_all(&[]);
@@ -335,7 +338,7 @@ fn power_loss_between_two_shards(seed: u64) -> Vec<Violation> {
     nodes.iter().for_each(|n| lab.c.start(*n));
     lab.run_until(|c| c.numbers().all(|n| c.shards(n).len() == SHARDS), 10 * SECOND);
     let reader = lab.connect(1);
-    let seen = lab.tell(reader, &[b"MGET", a.as_bytes(), b.as_bytes()]);
+    let seen = lab.call_unrecorded(reader, &[b"MGET", a.as_bytes(), b.as_bytes()]);
     let mut violations = lab.c.violations().to_vec();
     match seen.as_ref().and_then(Value::as_array) {
         Some([x, y]) if x == y => {}

@@ -28,7 +28,7 @@ fn lab(seed: u64) -> (Lab, usize, String) {
 fn voters_are_removed_and_switched_off(seed: u64) -> Vec<Violation> {
     let (mut lab, line, _) = lab(seed);
     for n in [2, 3] {
-        let reply = lab.tell(line, &[b"QUORATE", b"NODE", b"REMOVE", n.to_string().as_bytes()]);
+        let reply = lab.call_unrecorded(line, &[b"QUORATE", b"NODE", b"REMOVE", n.to_string().as_bytes()]);
         assert!(reply.as_ref().is_some_and(|reply| reply.as_error().is_none()), "{reply:?}");
         lab.c.crash(n);
     }

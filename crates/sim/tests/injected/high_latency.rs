@@ -51,7 +51,7 @@ fn large_write(seed: u64, settings: Settings) -> Vec<Violation> {
     }
     for _ in 0..40 {
         let sent = lab.c.now();
-        lab.tell(reader, &[b"GET", b"small"]);
+        lab.call_unrecorded(reader, &[b"GET", b"small"]);
         slowest = slowest.max(lab.c.now() - sent);
         lab.run_for(100 * MS);
     }

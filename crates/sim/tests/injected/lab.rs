@@ -66,13 +66,13 @@ impl Lab {
     /// A connection that sends READONLY first.
     pub(crate) fn connect_readonly(&mut self, node: usize) -> usize {
         let line = self.connect(node);
-        self.tell(line, &[b"READONLY"]);
+        self.call_unrecorded(line, &[b"READONLY"]);
         self.lines[line].readonly = true;
         line
     }
 
     /// Sends what is not noted, and waits for the reply.
-    pub(crate) fn tell(&mut self, line: usize, args: &[&[u8]]) -> Option<Value> {
+    pub(crate) fn call_unrecorded(&mut self, line: usize, args: &[&[u8]]) -> Option<Value> {
         self.lines[line].client.send(args);
         self.hear(line)
     }

@@ -106,7 +106,7 @@ fn killed_behind_the_rename(seed: u64) -> Vec<Violation> {
     let disk = lab.c.world().disk(machine);
     disk.set_profile(DiskProfile { sync: 200 * MS..=300 * MS, ..DiskProfile::default() });
     let line = lab.connect(killed);
-    lab.tell(line, &[b"BGSAVE"]);
+    lab.call_unrecorded(line, &[b"BGSAVE"]);
     let is_named = |_: &SimCluster| disk.list("data/snapshots").iter().any(|name| name.ends_with(".snap"));
     assert!(lab.run_until(is_named, 10 * SECOND), "it has a snapshot{}", lab.c.describe());
     lab.c.crash(killed);
@@ -142,7 +142,7 @@ fn only_voter_loses_power(seed: u64) -> Vec<Violation> {
     let mut lab =
         Lab::new(seed, 2, Settings { learners: 1, ..Settings::default() }.with("appendfsync", "everysec"));
     let line = lab.connect(1);
-    (0..50).for_each(|_| _ = lab.tell(line, &[b"INCR", b"n"]));
+    (0..50).for_each(|_| _ = lab.call_unrecorded(line, &[b"INCR", b"n"]));
     lab.c.power_loss(1);
     lab.c.start(1);
     lab.run_for(3 * SECOND);

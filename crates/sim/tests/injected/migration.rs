@@ -105,7 +105,7 @@ fn leader_dies_when_only_the_witness_has_its_log(seed: u64) -> Vec<Violation> {
     lab.c.crash(2);
     let line = lab.connect(1);
     for _ in 0..8 {
-        lab.tell(line, &[b"SET", b"large", &[b'x'; 400_000]]);
+        lab.call_unrecorded(line, &[b"SET", b"large", &[b'x'; 400_000]]);
         lab.write(line, "a");
     }
     lab.run_for(3 * SECOND);

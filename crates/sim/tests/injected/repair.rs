@@ -141,7 +141,7 @@ fn an_entry_changes_and_keeps_its_checksum(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default());
     let [leader, _, harmed] = lab.roles()[..] else { unreachable!("three nodes") };
     let line = lab.connect(leader);
-    lab.tell(line, &[b"SET", b"k", VALUE.as_bytes()]);
+    lab.call_unrecorded(line, &[b"SET", b"k", VALUE.as_bytes()]);
     write_keys(&mut lab, leader);
     lab.c.crash(harmed);
     let disk = disk(&mut lab, harmed);

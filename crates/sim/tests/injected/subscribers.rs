@@ -125,7 +125,7 @@ fn a_copy_expires_among_many(seed: u64) -> Vec<Violation> {
     read_while_it_expires(Subscribers::new(seed, Settings::default()), KEY, |lab| {
         let line = lab.connect(1);
         ask(lab, line, "SELECT 9");
-        assert_eq!(lab.tell(line, &[b"EVAL", AHEAD, b"0"]), Some(Value::Null));
+        assert_eq!(lab.call_unrecorded(line, &[b"EVAL", AHEAD, b"0"]), Some(Value::Null));
     })
 }
 
@@ -299,9 +299,9 @@ fn a_node_with_a_subscriber_dies(seed: u64) -> Vec<Violation> {
         lab.run_for(SECOND);
         send(&mut publisher, "PUBLISH t:c m");
         lab.run_for(20 * MS);
-        let told = publisher.reply();
-        if told != Some(Value::Int(listen)) {
-            let what = format!("{listen} listen at other nodes, and who publishes is told {told:?}");
+        let reported = publisher.reply();
+        if reported != Some(Value::Int(listen)) {
+            let what = format!("{listen} listen at other nodes, and who publishes is told {reported:?}");
             violations.push(Violation { promise: Promise::Messages, what });
         }
         if listen > 0 {
@@ -357,12 +357,12 @@ fn all_keys_go_with_redirected_invalidations(seed: u64) -> Vec<Violation> {
     let writer = subs.enter(leader, Caching::No);
     let mut pairs: Vec<RedirectingClient> = [false, true]
         .into_iter()
-        .map(|told_in_resp3| {
+        .map(|uses_resp3| {
             let habits =
-                RedirectOptions { readonly: true, caching: Caching::Default, redirect_resp3: told_in_resp3 };
+                RedirectOptions { readonly: true, caching: Caching::Default, redirect_resp3: uses_resp3 };
             let connections = [subs.lab.c.connect(follower), subs.lab.c.connect(follower)];
             let [reader, beside] = connections;
-            RedirectingClient::new(reader, beside, 100 + u64::from(told_in_resp3), follower, habits)
+            RedirectingClient::new(reader, beside, 100 + u64::from(uses_resp3), follower, habits)
         })
         .collect();
     let run = |subs: &mut Subscribers, pairs: &mut [RedirectingClient]| {
@@ -439,7 +439,7 @@ fn send(client: &mut SimClient, line: &str) {
 fn with_user(lab: &mut Lab) -> (usize, SimClient) {
     let [leader, follower, _] = lab.roles()[..] else { unreachable!("three nodes") };
     let admin = lab.connect(leader);
-    lab.tell(admin, &[b"ACL", b"SETUSER", b"u", b"on", b">p", b"~j", b"+@all"]);
+    lab.call_unrecorded(admin, &[b"ACL", b"SETUSER", b"u", b"on", b">p", b"~j", b"+@all"]);
     lab.run_for(100 * MS);
     let mut user = lab.c.connect(follower);
     send(&mut user, "AUTH u p");
@@ -451,9 +451,9 @@ fn with_user(lab: &mut Lab) -> (usize, SimClient) {
 
 fn delete(lab: &mut Lab, admin: usize) {
     for line in [&[&b"MULTI"[..]][..], &[b"RPUSH", b"j", b"deleted"], &[b"ACL", b"DELUSER", b"u"]] {
-        lab.tell(admin, line);
+        lab.call_unrecorded(admin, line);
     }
-    let reply = lab.tell(admin, &[b"EXEC"]);
+    let reply = lab.call_unrecorded(admin, &[b"EXEC"]);
     assert!(reply.is_some_and(|reply| reply.as_array().is_some()), "the user is deleted");
 }
 
@@ -472,7 +472,7 @@ fn commands_of_a_deleted_user_are_on_their_way(seed: u64) -> Vec<Violation> {
 }
 
 fn verify_journal(mut lab: Lab, admin: usize) -> Vec<Violation> {
-    let journal = lab.tell(admin, &[b"LRANGE", b"j", b"0", b"-1"]).expect("a whole cluster");
+    let journal = lab.call_unrecorded(admin, &[b"LRANGE", b"j", b"0", b"-1"]).expect("a whole cluster");
     let line = |value: &Value| match value.as_str() {
         Some("x") => JournalLine::UserWrite,
         _ => JournalLine::Deleted,
@@ -504,15 +504,15 @@ fn a_deleted_user_is_connected(seed: u64) -> Vec<Violation> {
 fn a_channel_is_forbidden(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default());
     let (admin, mut user) = with_user(&mut lab);
-    lab.tell(admin, &[b"ACL", b"SETUSER", b"u", b"&c"]);
+    lab.call_unrecorded(admin, &[b"ACL", b"SETUSER", b"u", b"&c"]);
     lab.run_for(100 * MS);
     send(&mut user, "HELLO 3");
     send(&mut user, "SUBSCRIBE c");
     lab.run_for(100 * MS);
-    lab.tell(admin, &[b"MULTI"]);
-    lab.tell(admin, &[b"ACL", b"SETUSER", b"u", b"resetchannels"]);
-    lab.tell(admin, &[b"PUBLISH", b"c", b"behind"]);
-    lab.tell(admin, &[b"EXEC"]);
+    lab.call_unrecorded(admin, &[b"MULTI"]);
+    lab.call_unrecorded(admin, &[b"ACL", b"SETUSER", b"u", b"resetchannels"]);
+    lab.call_unrecorded(admin, &[b"PUBLISH", b"c", b"behind"]);
+    lab.call_unrecorded(admin, &[b"EXEC"]);
     lab.run_for(100 * MS);
     let mut violations = Vec::new();
     let mut note = |what: &str| {
@@ -542,11 +542,11 @@ fn a_user_is_made_anew(seed: u64) -> Vec<Violation> {
     let (admin, mut user) = with_user(&mut lab);
     send(&mut user, "RPUSH j x");
     lab.run_for(100 * MS);
-    lab.tell(admin, &[b"MULTI"]);
-    lab.tell(admin, &[b"RPUSH", b"j", b"deleted"]);
-    lab.tell(admin, &[b"ACL", b"DELUSER", b"u"]);
-    lab.tell(admin, &[b"ACL", b"SETUSER", b"u", b"on", b">q", b"~j", b"+@all"]);
-    lab.tell(admin, &[b"EXEC"]);
+    lab.call_unrecorded(admin, &[b"MULTI"]);
+    lab.call_unrecorded(admin, &[b"RPUSH", b"j", b"deleted"]);
+    lab.call_unrecorded(admin, &[b"ACL", b"DELUSER", b"u"]);
+    lab.call_unrecorded(admin, &[b"ACL", b"SETUSER", b"u", b"on", b">q", b"~j", b"+@all"]);
+    lab.call_unrecorded(admin, &[b"EXEC"]);
     for _ in 0..10 {
         send(&mut user, "RPUSH j x");
         lab.run_for(10 * MS);
@@ -559,7 +559,7 @@ fn a_user_is_made_anew(seed: u64) -> Vec<Violation> {
 fn a_user_is_switched_off(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default());
     let (admin, _user) = with_user(&mut lab);
-    lab.tell(admin, &[b"ACL", b"SETUSER", b"u", b"off"]);
+    lab.call_unrecorded(admin, &[b"ACL", b"SETUSER", b"u", b"off"]);
     lab.run_for(200 * MS);
     let mut violations = Vec::new();
     for node in 1..=3 {
@@ -593,15 +593,15 @@ fn what_is_evicted_is_read_elsewhere(seed: u64) -> Vec<Violation> {
     let (writer, reader) = (lab.connect(leader), lab.connect_readonly(follower));
     let keys: Vec<String> = (0..100).map(|n| format!("e{n}")).collect();
     for key in &keys {
-        lab.tell(writer, &[b"SET", key.as_bytes(), b"value"]);
+        lab.call_unrecorded(writer, &[b"SET", key.as_bytes(), b"value"]);
     }
     // A follower that has diverged stops.
     for key in keys.iter().cycle().take(40 * keys.len()) {
-        if lab.tell(reader, &[b"GET", key.as_bytes()]).is_none() {
+        if lab.call_unrecorded(reader, &[b"GET", key.as_bytes()]).is_none() {
             break;
         }
     }
-    let there = lab.tell(writer, &[b"DBSIZE"]).expect("a whole cluster");
+    let there = lab.call_unrecorded(writer, &[b"DBSIZE"]).expect("a whole cluster");
     assert_ne!(there, Value::Int(100), "nothing was evicted");
     lab.check_history(&[1, 2, 3])
 }

@@ -21,7 +21,7 @@ pub(crate) fn older_node_is_down(seed: u64) -> Vec<Violation> {
     lab.c.crash(old);
     let line = lab.connect(other);
     lab.write(line, "r");
-    lab.tell(line, &[b"QUORATE", b"UPGRADE", b"NOW"]);
+    lab.call_unrecorded(line, &[b"QUORATE", b"UPGRADE", b"NOW"]);
     lab.run_for(500 * MS);
     lab.c.start(old);
     lab.run_for(SECOND);

@@ -240,7 +240,7 @@ impl Faults {
 
     /// Handles a process that exited by itself. That is correct if its disk failed or its data directory was tampered with.
     pub(crate) fn ended(&mut self, cluster: &mut SimCluster, n: usize, how: &io::Result<()>) {
-        self.tell(cluster, &format!("node {n} has stopped by itself: {how:?}"));
+        self.record_event(cluster, &format!("node {n} has stopped by itself: {how:?}"));
         if how.is_err() && cluster.newest(n) < cluster.level() {
             // The node was downgraded, and the cluster version was raised meanwhile. Its data directory is intact.
             cluster.set_newest(n, NEWEST);
@@ -266,14 +266,14 @@ impl Faults {
     /// The operator goes on with what there is to do. Whether anything is.
     pub(crate) fn operate(&mut self, cluster: &mut SimCluster) -> bool {
         for line in self.operator.step(cluster) {
-            self.tell(cluster, &line);
+            self.record_event(cluster, &line);
         }
         match self.majority_loss.as_mut().map_or(Progress::Waiting, |loss| loss.step(cluster)) {
             Progress::Waiting => {}
-            Progress::Failed(error) => self.tell(cluster, &format!("the operator gets {error}")),
+            Progress::Failed(error) => self.record_event(cluster, &format!("the operator gets {error}")),
             Progress::Lose(n) => self.lose(cluster, n),
             Progress::Recovered(logs) => {
-                self.tell(cluster, &format!("recovered: {logs}"));
+                self.record_event(cluster, &format!("recovered: {logs}"));
                 let lost = self.majority_loss.take().into_iter().flat_map(|loss| loss.lost);
                 for (n, id) in lost {
                     self.disturbed[n] = cluster.now();
@@ -286,7 +286,7 @@ impl Faults {
 
     /// Stops a node for good.
     fn lose(&mut self, cluster: &mut SimCluster, n: usize) {
-        self.tell(cluster, &format!("node {n} is lost"));
+        self.record_event(cluster, &format!("node {n} is lost"));
         self.note_death(cluster, n);
         self.majority_loss
             .iter_mut()
@@ -298,7 +298,7 @@ impl Faults {
     pub(crate) fn replace_the_refused(&mut self, cluster: &SimCluster) -> bool {
         let doubted: Vec<usize> = cluster.numbers().filter(|n| self.operator.doubts(*n)).collect();
         for n in &doubted {
-            self.tell(
+            self.record_event(
                 cluster,
                 &format!("the data directory of node {n} was in doubt, and others refuse it: it is replaced"),
             );
@@ -378,10 +378,10 @@ impl Faults {
                 self.execute(cluster, Mend::Start(n));
             }
         }
-        self.tell(cluster, "everything is mended");
+        self.record_event(cluster, "everything is mended");
     }
 
-    fn tell(&mut self, cluster: &SimCluster, what: &str) {
+    fn record_event(&mut self, cluster: &SimCluster, what: &str) {
         let leader = cluster.leader();
         self.story.push(format!("{:>12?}  {what} (leader {leader:?})", cluster.now()));
     }
@@ -410,7 +410,10 @@ impl Faults {
                 // A downgrade is possible until the cluster version is raised.
                 let back = cluster.level() == OLDEST && cluster.world().rng().u8(..4) == 0;
                 let newest = if back { OLDEST } else { NEWEST };
-                self.tell(cluster, &format!("node {any} gets the version that knows level {newest}"));
+                self.record_event(
+                    cluster,
+                    &format!("node {any} gets the release that supports cluster version {newest}"),
+                );
                 cluster.set_newest(any, newest);
                 self.crash(cluster, any, false);
             }
@@ -418,7 +421,7 @@ impl Faults {
             RestartAtOnce => {
                 let restarted = |n: &usize| *n != leader && !self.operator.suspects(*n);
                 for n in all.into_iter().filter(restarted).collect::<Vec<_>>() {
-                    self.tell(cluster, &format!("node {n} is killed and started at once"));
+                    self.record_event(cluster, &format!("node {n} is killed and started at once"));
                     self.note_death(cluster, n);
                     self.mends.retain(|(_, mend)| *mend != Mend::Start(n));
                     self.disturbed[n] = cluster.now();
@@ -462,12 +465,12 @@ impl Faults {
             Mute => self.isolate(cluster, any, false, true),
             CutOneWay if self.nodes > 1 => {
                 let other = any % self.nodes + 1;
-                self.tell(cluster, &format!("nothing gets from node {any} to node {other}"));
+                self.record_event(cluster, &format!("nothing gets from node {any} to node {other}"));
                 self.block(cluster, any, other);
             }
             Halves => {
                 let one: Vec<usize> = all.iter().copied().filter(|_| cluster.world().rng().bool()).collect();
-                self.tell(cluster, &format!("nodes {one:?} are cut off from the others"));
+                self.record_event(cluster, &format!("nodes {one:?} are cut off from the others"));
                 for (a, b) in all.iter().flat_map(|a| all.iter().map(move |b| (*a, *b))) {
                     if one.contains(&a) != one.contains(&b) {
                         self.block(cluster, a, b);
@@ -476,7 +479,7 @@ impl Faults {
             }
             Cut if self.nodes > 1 => {
                 let other = any % self.nodes + 1;
-                self.tell(cluster, &format!("nodes {any} and {other} are cut off from each other"));
+                self.record_event(cluster, &format!("nodes {any} and {other} are cut off from each other"));
                 self.block(cluster, any, other);
                 self.block(cluster, other, any);
             }
@@ -487,13 +490,16 @@ impl Faults {
             SlowOneWay => {
                 let (a, b) = (cluster.machine(any), cluster.machine(any % self.nodes + 1));
                 let latency = 20 * MS..=cluster.world().rng().u32(30..600) * MS;
-                self.tell(cluster, &format!("the link from node {any} to the next one takes {latency:?}"));
+                self.record_event(
+                    cluster,
+                    &format!("the link from node {any} to the next one takes {latency:?}"),
+                );
                 cluster.world().network().set_link(a, b, Some(Link { latency, ..Link::default() }));
                 self.later(cluster, Mend::Links);
             }
             LossyLinks => self.links(cluster, "lossy", &Link { loss: 0.02, reset: 0.002, ..Link::default() }),
             Resets => {
-                self.tell(cluster, &format!("the connections of node {any} are reset"));
+                self.record_event(cluster, &format!("the connections of node {any} are reset"));
                 for other in all {
                     let (a, b) = machines(cluster, any, other);
                     cluster.world().network().break_connections(a, b);
@@ -512,7 +518,7 @@ impl Faults {
             Suspend => _ = self.pause(cluster, leader, true),
             Drift => {
                 let ppm = cluster.world().rng().i64(-DRIFT_PPM..=DRIFT_PPM);
-                self.tell(cluster, &format!("the clock of node {any} runs {ppm} ppm faster"));
+                self.record_event(cluster, &format!("the clock of node {any} runs {ppm} ppm faster"));
                 let machine = cluster.machine(any);
                 cluster.world().set_drift(machine, ppm);
             }
@@ -522,19 +528,19 @@ impl Faults {
                 let (n, before) = self.wrong_clock.unwrap_or((any, 0));
                 let ahead = if before == 0 { ms } else { 0 };
                 self.wrong_clock = Some((n, ahead));
-                self.tell(cluster, &format!("the wall clock of node {n} is {ahead} ms ahead"));
+                self.record_event(cluster, &format!("the wall clock of node {n} is {ahead} ms ahead"));
                 let machine = cluster.machine(n);
                 cluster.world().step_wall(machine, ahead - before);
             }
             SlowDisk => {
-                self.tell(cluster, &format!("the disk of node {any} is slow"));
+                self.record_event(cluster, &format!("the disk of node {any} is slow"));
                 let sync = MS..=cluster.world().rng().u32(5..80) * MS;
                 set_disk(cluster, any, DiskProfile { sync, ..DiskProfile::default() });
                 self.later(cluster, Mend::Disk(any));
             }
             DiskFull => {
                 let (machine, room) = (cluster.machine(any), cluster.world().rng().u64(..2_000_000));
-                self.tell(cluster, &format!("the disk of node {any} has {room} bytes left"));
+                self.record_event(cluster, &format!("the disk of node {any} has {room} bytes left"));
                 let disk = cluster.world().disk(machine);
                 disk.set_capacity(Some(disk.used() + room));
                 self.failing.insert(any);
@@ -548,7 +554,7 @@ impl Faults {
             BitFlips => {
                 self.crash(cluster, any, false);
                 for line in damage::flip_bits(cluster, any) {
-                    self.tell(cluster, &line);
+                    self.record_event(cluster, &line);
                 }
                 self.operator.suspect(cluster, any);
             }
@@ -556,7 +562,7 @@ impl Faults {
                 for n in all.into_iter().filter(|n| *n != any) {
                     self.crash(cluster, n, false);
                     if let Some(line) = damage::flip_copied_bit(cluster, n, any) {
-                        self.tell(cluster, &line);
+                        self.record_event(cluster, &line);
                     }
                 }
             }
@@ -567,14 +573,14 @@ impl Faults {
             }
             Emptied => {
                 self.crash(cluster, any, false);
-                self.tell(cluster, &format!("the data directory of node {any} is emptied"));
+                self.record_event(cluster, &format!("the data directory of node {any} is emptied"));
                 damage::disk(cluster, any).clear(DATA).expect("nobody uses it");
                 self.operator.suspect(cluster, any);
             }
             RolledBack => {
                 let Some(backup) = self.backups[any].take() else { return };
                 self.crash(cluster, any, false);
-                self.tell(
+                self.record_event(
                     cluster,
                     &format!("an older copy takes the place of the data directory of node {any}"),
                 );
@@ -584,13 +590,16 @@ impl Faults {
             Copied => {
                 let other = any % self.nodes + 1;
                 self.crash(cluster, any, false);
-                self.tell(cluster, &format!("node {any} gets a copy of the data directory of node {other}"));
+                self.record_event(
+                    cluster,
+                    &format!("node {any} gets a copy of the data directory of node {other}"),
+                );
                 let image = damage::disk(cluster, other).image(DATA);
                 damage::disk(cluster, any).restore(DATA, &image).expect("nobody uses it");
                 self.operator.suspect(cluster, any);
             }
             Twin if self.mends.iter().all(|(_, mend)| !matches!(mend, Mend::Twin(_))) => {
-                self.tell(
+                self.record_event(
                     cluster,
                     &format!("a copy of the data directory of node {any} is started elsewhere"),
                 );
@@ -599,7 +608,7 @@ impl Faults {
                 self.later(cluster, Mend::Twin(any));
             }
             Double => {
-                self.tell(
+                self.record_event(
                     cluster,
                     &format!("a copy of the data directory of node {any} is started beside it"),
                 );
@@ -694,7 +703,7 @@ impl Faults {
             };
             match hit {
                 Some((n, power)) => {
-                    self.tell(cluster, &format!("the moment of {armed:?} has come"));
+                    self.record_event(cluster, &format!("the moment of {armed:?} has come"));
                     self.crash(cluster, n, power && self.operator.has_no_suspects());
                 }
                 None if now < end => self.armed.push((end, armed)),
@@ -704,19 +713,19 @@ impl Faults {
     }
 
     fn transfer(&mut self, cluster: &mut SimCluster, through: usize) {
-        self.tell(cluster, &format!("node {through} is asked for another leader"));
+        self.record_event(cluster, &format!("node {through} is asked for another leader"));
         self.operator.transfer(cluster, through);
     }
 
     fn replace(&mut self, cluster: &mut SimCluster, n: usize) {
-        self.tell(cluster, &format!("node {n} is removed, and will join anew"));
+        self.record_event(cluster, &format!("node {n} is removed, and will join anew"));
         self.operator.replace(cluster, n);
     }
 
     fn fail(&mut self, cluster: &mut SimCluster, n: usize, kinds: &[OpKind]) {
         let kind = kinds[cluster.world().rng().usize(..kinds.len())];
         let skip = cluster.world().rng().u32(..20);
-        self.tell(cluster, &format!("after {skip} others, a {kind:?} of node {n} fails"));
+        self.record_event(cluster, &format!("after {skip} others, a {kind:?} of node {n} fails"));
         damage::disk(cluster, n).fail(kind, skip);
         self.failing.insert(n);
     }
@@ -731,7 +740,7 @@ impl Faults {
         if !cluster.is_running(n) {
             return;
         }
-        self.tell(cluster, &format!("node {n} {}", if power { "loses power" } else { "is killed" }));
+        self.record_event(cluster, &format!("node {n} {}", if power { "loses power" } else { "is killed" }));
         self.note_death(cluster, n);
         if power {
             cluster.power_loss(n)
@@ -756,7 +765,7 @@ impl Faults {
             return false;
         }
         let machine = cluster.machine(n);
-        self.tell(cluster, &format!("node {n} is {}", if suspend { "suspended" } else { "paused" }));
+        self.record_event(cluster, &format!("node {n} is {}", if suspend { "suspended" } else { "paused" }));
         if suspend {
             cluster.world().suspend(machine)
         } else {
@@ -772,7 +781,7 @@ impl Faults {
             (true, false) => "deaf to all others",
             _ => "mute to all others",
         };
-        self.tell(cluster, &format!("node {n} is {how}"));
+        self.record_event(cluster, &format!("node {n} is {how}"));
         for other in cluster.numbers().filter(|other| *other != n) {
             if deaf {
                 self.block(cluster, other, n);
@@ -791,13 +800,13 @@ impl Faults {
     }
 
     fn links(&mut self, cluster: &mut SimCluster, how: &str, link: &Link) {
-        self.tell(cluster, &format!("the links between nodes are {how}: {link:?}"));
+        self.record_event(cluster, &format!("the links between nodes are {how}: {link:?}"));
         set_links(cluster, Some(link));
         self.later(cluster, Mend::Links);
     }
 
     fn execute(&mut self, cluster: &mut SimCluster, mend: Mend) {
-        self.tell(cluster, &format!("mended: {mend:?}"));
+        self.record_event(cluster, &format!("mended: {mend:?}"));
         match mend {
             Mend::Start(n) if cluster.is_running(n) => {}
             Mend::Start(n) => {

@@ -344,12 +344,12 @@ fn follow_pair(pair: &mut Pair, cluster: &SimCluster) {
 }
 
 /// Checks that each leader change invalidated the whole cache. `before` is the node's count of leader changes when the client became ready.
-fn check_leader_invalidations(node: usize, before: Option<u64>, told: u64, cluster: &SimCluster) {
+fn check_leader_invalidations(node: usize, before: Option<u64>, received: u64, cluster: &SimCluster) {
     let now = cluster.stats(node).map(|stats| stats.leader_changes);
     let (Some(now), Some(before)) = (now, before) else { return };
     assert!(
-        told >= now - before,
-        "fresh-caches: the leader has changed {} times, and a client of node {node} was told {told} times to drop everything",
+        received >= now - before,
+        "fresh-caches: the leader has changed {} times, and a client of node {node} was told {received} times to drop everything",
         now - before,
     );
 }

@@ -28,8 +28,12 @@ fn first_of(violations: &[Violation]) -> Result<(), String> {
 /// A member, a field or a bit.
 pub(super) fn cell(ops: &[&Op], last: &Value, now: Duration, loss: Option<Loss>) -> Result<(), String> {
     let place = place(&ops[0].key);
-    let last =
-        CellOp { begin: now, end: Some(now), action: CellAction::Read, reply: told(place, Kind::Look, last) };
+    let last = CellOp {
+        begin: now,
+        end: Some(now),
+        action: CellAction::Read,
+        reply: cell_reply(place, Kind::Look, last),
+    };
     let seen = |ops: &[&Op]| -> Vec<CellOp> {
         ops.iter().filter(|op| !op.is_not_applied()).map(|op| cell_op(place, op)).collect()
     };
@@ -54,11 +58,12 @@ fn cell_op(place: char, op: &Op) -> CellOp {
         _ => CellAction::Read,
     };
     let end = op.end.filter(|_| op.is_acknowledged());
-    let told = op.reply.as_ref().map_or(CellReply::Existed(false), |reply| told(place, op.kind, reply));
-    CellOp { begin: op.begin, end, action: act, reply: told }
+    let cell_reply =
+        op.reply.as_ref().map_or(CellReply::Existed(false), |reply| cell_reply(place, op.kind, reply));
+    CellOp { begin: op.begin, end, action: act, reply: cell_reply }
 }
 
-fn told(place: char, kind: Kind, reply: &Value) -> CellReply {
+fn cell_reply(place: char, kind: Kind, reply: &Value) -> CellReply {
     let is_one = number(reply) == Some(1);
     match (place, kind) {
         ('h' | 'z', Kind::Look | Kind::Swap(_)) => CellReply::Previous(number(reply)),

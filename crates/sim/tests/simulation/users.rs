@@ -496,8 +496,8 @@ impl Member {
     /// Checks that no received message was published after the user lost access to the channel.
     fn verify_received(&mut self) {
         let Some(mutes) = self.mutes else { return };
-        for told in std::mem::take(&mut self.heard) {
-            sure(&self.journal, check_channel_access(mutes, told));
+        for received in std::mem::take(&mut self.heard) {
+            sure(&self.journal, check_channel_access(mutes, received));
         }
     }
 }
@@ -509,8 +509,8 @@ fn take(member: &mut Member) -> u64 {
         if let Value::Push(parts) = &value
             && parts.first().and_then(Value::as_str) == Some("message")
         {
-            let told = parts.get(2).and_then(Value::as_str).and_then(|text| text.parse().ok());
-            member.heard.push(told.expect("a number"));
+            let received = parts.get(2).and_then(Value::as_str).and_then(|text| text.parse().ok());
+            member.heard.push(received.expect("a number"));
             continue;
         }
         let asked = member.line.waiting.pop_front().expect("a reply for each command");

@@ -78,7 +78,7 @@ fn at(seconds: u64) -> UnixTime {
 }
 
 /// The verdict on a chain, which must be the same for a server and a client.
-fn verdict(trust: &Trust, chain: &[&Issued], seconds: u64) -> String {
+fn verification(trust: &Trust, chain: &[&Issued], seconds: u64) -> String {
     let intermediates: Vec<_> = chain[1..].iter().map(|issued| issued.der.clone()).collect();
     let (end, name) = (&chain[0].der, HOST.try_into().unwrap());
     let server =
@@ -89,8 +89,8 @@ fn verdict(trust: &Trust, chain: &[&Issued], seconds: u64) -> String {
 
 #[track_caller]
 fn expect(trust: &Trust, chain: &[&Issued], wanted: &str) {
-    let verdict = verdict(trust, chain, VALID_S);
-    assert!(verdict.contains(wanted), "{verdict}");
+    let verification = verification(trust, chain, VALID_S);
+    assert!(verification.contains(wanted), "{verification}");
 }
 
 #[test]
@@ -101,13 +101,13 @@ fn each_kind_is_accepted_for_its_period_and_name_only() {
     let (old, marked) = (version_1(HOST, &ca), issue("marked", Some(&ca), as_ca));
     for issued in [&own, &only_common_name, &old, &marked, &issue("ordinary", Some(&ca), |_| {})] {
         expect(&trust, &[issued], "Ok");
-        assert!(verdict(&trust, &[issued], EARLY_S).contains("NotValidYet"));
-        assert!(verdict(&trust, &[issued], LATE_S).contains("Expired"));
+        assert!(verification(&trust, &[issued], EARLY_S).contains("NotValidYet"));
+        assert!(verification(&trust, &[issued], LATE_S).contains("Expired"));
         // Beside a subjectAltName, the common name does not count.
         for name in ["db2.example", "own", "marked", "10.0.0.1"] {
-            let verdict =
+            let verification =
                 trust.verify_server_cert(&issued.der, &[], &name.try_into().unwrap(), &[], at(VALID_S));
-            assert!(format!("{verdict:?}").contains("NotValidForName"), "{name}: {verdict:?}");
+            assert!(format!("{verification:?}").contains("NotValidForName"), "{name}: {verification:?}");
         }
     }
 }

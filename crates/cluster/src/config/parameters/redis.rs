@@ -18,14 +18,14 @@ const ANNOUNCE: &str =
     "Fixed: use `cluster-announce-ip` and the related parameters to set the announced addresses.";
 const fn announced(name: &'static str, kind: Kind, default: &'static str) -> Parameter {
     node(name, kind, default)
-        .fixed("cluster-announce-ip and its neighbours say what nodes announce")
+        .fixed("cluster-announce-ip and the related parameters set the announced addresses")
         .doc(ANNOUNCE)
 }
 
 const CPUS: &str = "Fixed: CPU affinity is left to the service manager or other parent process.";
 const fn cpus(name: &'static str) -> Parameter {
     node(name, Kind::Text, "")
-        .fixed("can't set immutable config: processors are chosen by whoever starts it")
+        .fixed("can't set immutable config: CPU affinity is left to the parent process")
         .doc(CPUS)
 }
 
@@ -42,9 +42,9 @@ const QUORUM: &str = "No effect: every write waits for a majority. See `appendfs
 const SCRIPTS: &str = "No effect: scripts are stopped by an instruction limit. See `script-steps-max`.";
 const CRASH: &str = "No effect: crashes are reported by the operating system.";
 const PROCESS: &str = "Fixed: process management is left to the service manager or other parent process.";
-const NO_PROCESS: &str = "can't set immutable config: the process is left to whoever starts it";
+const NO_PROCESS: &str = "can't set immutable config: process management is left to the parent process";
 const FILES: &str = "Fixed: the file names in the data directory are not configurable.";
-const NO_FILES: &str = "can't set immutable config: the files of the data folder have names of their own";
+const NO_FILES: &str = "can't set immutable config: the file names in the data directory are fixed";
 const TESTS: &str = "No effect: only Redis's own tests use this parameter.";
 
 /// The prefix of the description of a parameter that is accepted but has no effect.
@@ -64,7 +64,9 @@ pub(in crate::config) const HIDDEN: &[&str] = &[
 
 pub(super) const REDIS: &[Parameter] = &[
     node("aclfile", Kind::Text, "")
-        .fixed("can't set immutable config: users are kept in the log of the cluster, ACL SETUSER makes them")
+        .fixed(
+            "can't set immutable config: users are kept in the log of the cluster, ACL SETUSER creates them",
+        )
         .doc(
             "Fixed: users are stored in the replicated log, and each ACL SETUSER is durable when it returns.",
         ),
@@ -170,10 +172,10 @@ pub(super) const REDIS: &[Parameter] = &[
         "No effect: SORT ALPHA compares bytes, so that all nodes agree.",
     ),
     node("masterauth", Kind::Secret, "")
-        .fixed("nodes know each other by the secret of their cluster")
+        .fixed("nodes authenticate each other with the cluster secret")
         .doc("Fixed: nodes authenticate each other with the cluster secret."),
     node("masteruser", Kind::Text, "")
-        .fixed("nodes know each other by the secret of their cluster")
+        .fixed("nodes authenticate each other with the cluster secret")
         .doc("Fixed: nodes authenticate each other with the cluster secret."),
     no_effect(
         "max-new-connections-per-cycle",

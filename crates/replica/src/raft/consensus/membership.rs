@@ -68,7 +68,7 @@ impl Consensus {
         };
         match &joint[..] {
             [_, .., wanted] => self.set_voters(wanted.iter().copied().collect()).await,
-            _ => Err("no change of the voters is under way".to_owned()),
+            _ => Err("no membership change is in progress".to_owned()),
         }
     }
 
@@ -101,7 +101,7 @@ impl Consensus {
                 }
             }
             Err(format!(
-                "node {to} did not take over within 2 s; nothing was lost, this node goes on leading if it can"
+                "node {to} did not take over within 2 s; nothing was lost, this node remains the leader if it can"
             ))
         })
     }

@@ -68,8 +68,8 @@ impl Proposer {
             return Ok(());
         }
         Err(format!(
-            "this cluster is at level {level}, and the version of the caller knows only levels up to {newest}: start it with a \
-             version that the other nodes have. Nothing in its folder has changed"
+            "the cluster version is {level}, and the caller supports cluster versions up to {newest}: start it with the release that the other \
+             nodes run. Nothing in its data directory has changed"
         ))
     }
 

@@ -61,7 +61,7 @@ impl Outcome {
             Response::NotLeader(leader) => Self::NotLeader(leader),
             Response::Failed(why) => Self::Failed(why),
             Response::Refused(why) => Self::Refused(why),
-            other => Self::Failed(format!("an answer that does not fit: {other:?}")),
+            other => Self::Failed(format!("unexpected response: {other:?}")),
         }
     }
 }
@@ -124,7 +124,7 @@ impl Consensus {
         }
         match self.call(id, Request::Probe, self.request_timeout(id, PROBE_TIMEOUT)).await? {
             Response::Probe(p) => Ok(p),
-            other => Err(io::Error::other(format!("an answer that does not fit: {other:?}"))),
+            other => Err(io::Error::other(format!("unexpected response: {other:?}"))),
         }
     }
 
@@ -143,7 +143,7 @@ impl Consensus {
     pub async fn sync_on(&self, id: NodeId, limit: Duration) -> io::Result<u64> {
         match self.call(id, Request::Sync, limit).await? {
             Response::Synced(index) => Ok(index),
-            other => Err(io::Error::other(format!("an answer that does not fit: {other:?}"))),
+            other => Err(io::Error::other(format!("unexpected response: {other:?}"))),
         }
     }
 

@@ -190,8 +190,8 @@ fn replay_source(
         ),
         RecoverySource::Backups(archive) => replay_archive(&Rc::new(archive), moment, note, outlining),
         RecoverySource::File(path) if moment == RecoveryTarget::Newest => {
-            let (env, born) = (env.clone(), backup::count_bases(env, &path)?);
-            reach(ClusterReplay::of_backup(born, move |shard| backup::load_base(&env, &path, shard), None, outlining)?, moment)
+            let (env, base_count) = (env.clone(), backup::count_bases(env, &path)?);
+            reach(ClusterReplay::of_backup(base_count, move |shard| backup::load_base(&env, &path, shard), None, outlining)?, moment)
         }
         RecoverySource::File(path) => Err(renamed_backup_error(&path)),
     }
@@ -245,16 +245,17 @@ fn replay_archive(
     for name in &backups {
         let (files, file) = (archive.clone(), name.clone());
         let load = move |shard| files.read_base(&file, |env, path| backup::load_base(env, path, shard));
-        let born = archive.read_base(name, backup::count_bases);
-        let mut shards =
-            match born.and_then(|born| ClusterReplay::of_backup(born, load, logs.cloned(), outlining)) {
-                Ok(shards) => shards,
-                // An older base backup plus the log may lead to the same state.
-                Err(error) => {
-                    unreadable.get_or_insert((name, error));
-                    continue;
-                }
-            };
+        let base_count = archive.read_base(name, backup::count_bases);
+        let mut shards = match base_count
+            .and_then(|base_count| ClusterReplay::of_backup(base_count, load, logs.cloned(), outlining))
+        {
+            Ok(shards) => shards,
+            // An older base backup plus the log may lead to the same state.
+            Err(error) => {
+                unreadable.get_or_insert((name, error));
+                continue;
+            }
+        };
         let base_ms = shards.time_ms();
         let way = shards.replay_to(moment);
         if let Some((skipped, error)) = unreadable.take() {

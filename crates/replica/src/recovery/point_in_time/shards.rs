@@ -54,15 +54,20 @@ pub(super) type Open = Rc<dyn Fn(usize) -> io::Result<Replay>>;
 pub(super) type Outlining<'a> = Option<(RecoveryTarget, NewScratchFile<'a>)>;
 
 impl ClusterReplay {
-    /// Starts the replays of `count` shards. Those from `born` on were created after the base backup.
-    pub(super) fn open(born: usize, count: usize, open: Open, outlining: Outlining<'_>) -> io::Result<Self> {
+    /// Starts the replays of `count` shards. Those from `base_count` on were created after the base backup.
+    pub(super) fn open(
+        base_count: usize,
+        count: usize,
+        open: Open,
+        outlining: Outlining<'_>,
+    ) -> io::Result<Self> {
         let outlining = outlining.filter(|_| count > 1);
         let start = |shard| match outlining {
             Some((target, new_file)) => open(shard)?.into_outline(shard, target, new_file()?),
             None => open(shard),
         };
         let mut replays: Vec<_> = (0..count).map(start).collect::<io::Result<_>>()?;
-        let unreadable_new = (born..count).filter(|shard| replays[*shard].peek(0).is_err()).collect();
+        let unreadable_new = (base_count..count).filter(|shard| replays[*shard].peek(0).is_err()).collect();
         Ok(Self { replays, unreadable_new, lost: BTreeSet::new(), reopen: outlining.map(|_| open) })
     }
 
@@ -77,29 +82,30 @@ impl ClusterReplay {
         )
     }
 
-    /// Starts with a base backup of `born` shards, and continues with the archived log if there is one.
+    /// Starts with a base backup of `base_count` shards, and continues with the archived log if there is one.
     pub(super) fn of_backup(
-        born: usize,
+        base_count: usize,
         load: impl Fn(usize) -> io::Result<Base> + 'static,
         archive: Option<Rc<Archive>>,
         outlining: Outlining<'_>,
     ) -> io::Result<Self> {
-        let count = archive.as_ref().map_or(0, |archive| archive.shards()).max(born);
+        let count = archive.as_ref().map_or(0, |archive| archive.shards()).max(base_count);
         let open = move |shard| {
-            let base = if shard < born { load(shard)? } else { Base::of(Keyspace::new(DATABASES_DEFAULT)) };
+            let base =
+                if shard < base_count { load(shard)? } else { Base::of(Keyspace::new(DATABASES_DEFAULT)) };
             Ok(Replay::from_base(
                 base,
                 archive.clone().map_or(Source::Ended, |archive| Source::Archive(archive, shard)),
             ))
         };
-        Self::open(born, count, Rc::new(open), outlining)
+        Self::open(base_count, count, Rc::new(open), outlining)
     }
 
     /// The same for a base backup that is loaded already.
     pub(super) fn from_bases(bases: Vec<Base>, archive: Option<&Rc<Archive>>) -> Self {
-        let (born, bases) = (bases.len(), RefCell::new(bases.into_iter()));
+        let (base_count, bases) = (bases.len(), RefCell::new(bases.into_iter()));
         let load = move |_| Ok(bases.borrow_mut().next().expect("each shard is opened once"));
-        Self::of_backup(born, load, archive.cloned(), None).expect("nothing is read")
+        Self::of_backup(base_count, load, archive.cloned(), None).expect("nothing is read")
     }
 
     /// The state of each shard, in shard order.

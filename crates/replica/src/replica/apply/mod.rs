@@ -44,9 +44,10 @@ pub(super) fn header_of(index: u64, bytes: &[u8], newest: u16) -> io::Result<Hea
         Err(BatchError::Unsupported { format, semantics }) => (format, semantics),
         Err(BatchError::Damaged) => return Ok(Header::default()),
     };
-    let needed = if format == batch::FORMAT { format!("level {level}") } else { format!("format {format}") };
+    let needed =
+        if format == batch::FORMAT { format!("cluster version {level}") } else { format!("format {format}") };
     Err(other_version(format!(
-        "entry {index} of the log needs {needed}, but this version supports levels up to {newest}"
+        "entry {index} of the log needs {needed}, but this release supports cluster versions up to {newest}"
     )))
 }
 
@@ -406,9 +407,9 @@ impl Inner {
         if !is_injected(Bug::MessageBeforeAclChange) {
             report_user_changes(&self.options, &self.keyspace, &mut self.users_seen);
         }
-        let news = self.dispatcher.after_apply(self.keyspace.exclusive(), &host.authors);
+        let events = self.dispatcher.after_apply(self.keyspace.exclusive(), &host.authors);
         if self.hosting.is_on {
-            self.hosting.applied(&self.keyspace, recordings.unwrap_or_default(), &news);
+            self.hosting.applied(&self.keyspace, recordings.unwrap_or_default(), &events);
         }
         on_milestone(Milestone::Applied);
         self.keyspace.exclusive().take_script_lines().iter().for_each(script_log::report);

@@ -138,7 +138,7 @@ impl Hosting {
         &mut self,
         state: &Keyspace,
         recordings: BTreeMap<NodeId, Recording>,
-        news: &[KeyspaceEvent],
+        events: &[KeyspaceEvent],
     ) {
         let mut origin = None;
         for (non_hosting, recording) in recordings {
@@ -149,7 +149,7 @@ impl Hosting {
         for (non_hosting, subscription) in
             self.subscriptions.iter_mut().filter(|_| !is_injected(Bug::NonHostingGetsNoEvents))
         {
-            let wanted = news.iter().filter(|item| {
+            let wanted = events.iter().filter(|item| {
                 subscription.tracks
                     || matches!(item, KeyspaceEvent::Message { .. } | KeyspaceEvent::Notification { .. })
             });

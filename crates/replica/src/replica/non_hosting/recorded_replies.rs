@@ -366,8 +366,8 @@ pub(super) enum WireEvent {
 }
 
 impl From<KeyspaceEvent> for WireEvent {
-    fn from(news: KeyspaceEvent) -> Self {
-        match news {
+    fn from(event: KeyspaceEvent) -> Self {
+        match event {
             KeyspaceEvent::Message { channel, message, sharded } => Self::Message(channel, message, sharded),
             KeyspaceEvent::Notification { db, event, key, on } => {
                 Self::Event(db, event.to_owned(), key, on.bits())

@@ -107,9 +107,9 @@ impl Replica {
         while !message.is_empty()
             && let Some(non_hosting) = &mut inner.non_hosting
         {
-            let told;
-            (told, message) = decode_first(message)?;
-            match told {
+            let decoded;
+            (decoded, message) = decode_first(message)?;
+            match decoded {
                 ToNonHost::Metadata(snapshot) => {
                     inner.keyspace.exclusive().install_metadata(
                         Keyspace::from_snapshot(&snapshot).map_err(io::Error::other)?.shard_metadata(),
@@ -118,8 +118,8 @@ impl Replica {
                 }
                 ToNonHost::Entry(at, recording) => authors = self.replay(&mut inner, at, &recording),
                 ToNonHost::Events(items, is_own) => {
-                    let news: Vec<KeyspaceEvent> = items.into_iter().map(Into::into).collect();
-                    (inner.options.event_sink.on_events)(&news, if is_own { &authors } else { &[] });
+                    let events: Vec<KeyspaceEvent> = items.into_iter().map(Into::into).collect();
+                    (inner.options.event_sink.on_events)(&events, if is_own { &authors } else { &[] });
                 }
                 ToNonHost::Displaced(waiter, payload) => inner.displace(waiter, payload.into()),
                 ToNonHost::Ready(waiter) => inner.blocked.mark_ready(waiter),

@@ -268,7 +268,7 @@ fn rewrite_file(path: &Path, config: &Config, users: &Arc<Acl>) -> anyhow::Resul
     };
     ensure!(
         text.len() as u64 <= FILE_BYTES_MAX,
-        "{} stays as it was: it would be larger than 16 MiB, and the node could not start with it",
+        "{} is unchanged: it would be larger than 16 MiB, and the node could not start with it",
         what()
     );
     let dir = path.parent().unwrap_or(Path::new("/"));
@@ -285,7 +285,7 @@ fn rewrite_file(path: &Path, config: &Config, users: &Arc<Acl>) -> anyhow::Resul
         new.persist(&path).map_err(|error| error.error)?;
         File::open(dir)?.sync_all()
     };
-    replace().with_context(|| format!("{} stays as it was: its folder must be writable, too", path.display()))
+    replace().with_context(|| format!("{} is unchanged: its directory must be writable, too", path.display()))
 }
 
 #[cfg(test)]
