@@ -26,7 +26,7 @@ def test_migrate_and_key_restore_at_level_6(node, make_cluster, tmp_path):
     newer = make_cluster().start(1).nodes[0]
     send(node, ["QADD jobs mail", "LOCK lock 600000", ["SET", "empty", ""], "XADD feed IDMP shop 17 * n 1", "XCFGSET feed MAXLEN 500"])
     before = node.call("XINFO", "STREAM", "feed")
-    for key, reason in (("jobs", "holds a queue, which cannot be migrated until the cluster is at level 7"), ("lock", "holds a lock")):
+    for key, reason in (("jobs", "holds a queue, which cannot be migrated before cluster version 7"), ("lock", "holds a lock")):
         with pytest.raises(ErrorReply, match=reason):
             node.call("MIGRATE", *newer.address, "", 0, 30_000, "KEYS", key, "empty")
     assert newer.call("KEYS", "*") == [b"empty"] and sorted(node.call("KEYS", "*")) == [b"feed", b"jobs", b"lock"]

@@ -8,7 +8,7 @@ fn transactions_are_atomic_apply_once_and_report_their_true_outcome() {
     for seed in 0..8 {
         let mut world = World::new(seed);
         assert_eq!(world.run(1500), Vec::<String>::new(), "seed {seed}");
-        happened += world.told().get(&true).unwrap_or(&0);
+        happened += world.reported().get(&true).unwrap_or(&0);
         stopped += world.stopped;
     }
     assert!(happened > 100 && stopped > 100, "{happened} transactions, {stopped} stopped");

@@ -24,7 +24,7 @@ fn listener() -> Replica {
 
 /// The events since the last call: `event key`, or `event key@db` outside database 0; `-` means none.
 fn take_emitted(keyspace: &mut Keyspace) -> String {
-    let describe = |news: KeyspaceEvent| match news {
+    let describe = |emitted: KeyspaceEvent| match emitted {
         KeyspaceEvent::Notification { db, event, key, .. } => {
             let key = String::from_utf8_lossy(&key).into_owned();
             if db == 0 { format!("{event} {key}") } else { format!("{event} {key}@{db}") }

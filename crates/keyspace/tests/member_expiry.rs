@@ -159,10 +159,10 @@ fn expiry_is_a_change_that_reads_wait_for_and_that_notifies() {
     }
     r.time_ms = due;
     assert_eq!(r.exec(&[watch], &["HLEN h"]), "nil-array");
-    let news = r.keyspace.take_events();
+    let events = r.keyspace.take_events();
     assert!(
-        matches!(&news[..], [KeyspaceEvent::Message { message, .. }, KeyspaceEvent::Changed { by: None, .. }] if **message == *b"1:h|1:a,1:b"),
-        "{news:?}"
+        matches!(&events[..], [KeyspaceEvent::Message { message, .. }, KeyspaceEvent::Changed { by: None, .. }] if **message == *b"1:h|1:a,1:b"),
+        "{events:?}"
     );
     assert_eq!(r.keyspace.next_expiry(), None);
 }
@@ -192,7 +192,7 @@ pub(crate) fn a_transaction_over_shards_finds_the_members_of_its_own_time() {
     let mut s = Shard::new(0, 1);
     s.run("HSETEX h PX 10 FIELDS 1 early 5");
     s.run("HSETEX h PX 30 FIELDS 2 late 5 other 5");
-    s.hold(TID, &["h"]);
+    s.prepare(TID, &["h"]);
     let then = (s.time_ms + 20).to_string();
     s.time_ms += 100;
     s.run("SET time passes");
@@ -211,7 +211,7 @@ fn members_whose_expiry_cannot_be_captured_yet_are_hidden() {
     s.run("HSETEX h PX 10 FIELDS 1 a 5");
     s.run("XADD changes * f v");
     assert_eq!(s.run("XCFGSET changes CAPTURE h*"), "+OK");
-    s.hold(TID, &["changes"]);
+    s.prepare(TID, &["changes"]);
     assert_eq!(s.run("HLEN h"), "1");
     s.time_ms += 100;
     assert_eq!(s.run("HLEN h"), "stopped");

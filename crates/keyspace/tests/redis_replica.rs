@@ -48,7 +48,7 @@ fn mirrored() -> Keyspace {
     keyspace
 }
 
-fn told(merge: &mut Merge, shards: &mut [Keyspace]) -> Vec<Line> {
+fn reported(merge: &mut Merge, shards: &mut [Keyspace]) -> Vec<Line> {
     let changes = shards.iter_mut().map(|shard| shard.psync_source().changes().unwrap()).collect();
     let mut decoder = Decoder::new(Limits::default());
     decoder.feed(&merge.advance(changes).unwrap());
@@ -115,9 +115,9 @@ fn random_commands_of_every_family_are_replicated() {
                 time_ms += lines.below(30) as u64;
                 assert_eq!(apply(&mut shards[0], time_ms, 0, line), apply(&mut unseen, time_ms, 0, line));
             }
-            let told = told(&mut merge, &mut shards);
-            let story = || format!("seed {seed}: {}\ntold: {}", text(&some), text(&told));
-            replay(&mut mirror, &mut db, &told, &story);
+            let reported = reported(&mut merge, &mut shards);
+            let story = || format!("seed {seed}: {}\ntold: {}", text(&some), text(&reported));
+            replay(&mut mirror, &mut db, &reported, &story);
             let (here, there) = (contents(&shards[0], time_ms), contents(&mirror, time_ms));
             assert!(
                 here == there,
@@ -139,7 +139,7 @@ fn a_small_change_is_replicated_as_a_delta() {
         1,
         "RPUSH l a b c d; SADD s 1 2; ZADD z 1 a 2 b 3 c; HSET h f 1 g 2; HPEXPIRE h 5 FIELDS 1 g; XADD x 1 a b; XGROUP CREATE x g $",
     );
-    told(&mut merge, &mut shards);
+    reported(&mut merge, &mut shards);
     for (line, expected) in [
         ("PING", "HDEL h g"),
         ("BLMPOP 0 2 left l RIGHT COUNT 2", "RPOP l 2"),
@@ -156,8 +156,8 @@ fn a_small_change_is_replicated_as_a_delta() {
         ("XACKDEL x g IDS 1 10-0", "XACK x g 10-0; XTRIM x MAXLEN 0; XSETID"),
     ] {
         run(&mut shards[0], 10, line);
-        let told = text(&told(&mut merge, &mut shards));
-        assert!(told.starts_with(expected) && !told.contains("RESTORE"), "{line}: {told}");
+        let reported = text(&reported(&mut merge, &mut shards));
+        assert!(reported.starts_with(expected) && !reported.contains("RESTORE"), "{line}: {reported}");
     }
 }
 
@@ -193,8 +193,8 @@ fn no_command_sends_a_whole_collection_unless_it_replaces_it() {
             existing.extend(shards[0].exists_at(0, key, time_ms).then(|| key.to_vec()));
         });
         apply(&mut shards[0], time_ms, 0, &line);
-        let told = told(&mut merge, &mut shards);
-        let is_whole = told.iter().any(|sent| sent[0] == b"RESTORE" && existing.contains(&sent[1]));
+        let reported = reported(&mut merge, &mut shards);
+        let is_whole = reported.iter().any(|sent| sent[0] == b"RESTORE" && existing.contains(&sent[1]));
         let may_replace =
             line.iter().any(|word| REPLACE.iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes())));
         assert!(!is_whole || may_replace, "{}", text(&[line]));
@@ -206,10 +206,10 @@ pub(crate) fn trims_moves_and_stores_are_sent_as_changes() {
     let (mut shards, mut merge, mut replica) = ([mirrored()], Merge::new(1), Keyspace::new(16));
     let mut sent = |lines: &str| {
         run(&mut shards[0], 10, lines);
-        let told = told(&mut merge, &mut shards);
-        replay(&mut replica, &mut 0, &told, &|| lines.to_owned());
+        let reported = reported(&mut merge, &mut shards);
+        replay(&mut replica, &mut 0, &reported, &|| lines.to_owned());
         assert_eq!(contents(&shards[0], 10), contents(&replica, 10), "{lines}");
-        text(&told).replace("EVAL redis.pcall(unpack(ARGV)) 0 ", "?")
+        text(&reported).replace("EVAL redis.pcall(unpack(ARGV)) 0 ", "?")
     };
     sent(
         "ZADD z 1 a 2 b 3 c 4 d 5 e 6 f; ZADD y 7 g 8 h 9 i; SADD s a b; SADD t c; HSET h f long; SET bits x",
@@ -252,7 +252,7 @@ fn a_result_is_sent_whole_if_the_replica_still_has_an_expired_source() {
     let mut shards = [mirrored()];
     run(&mut shards[0], 1, "DEBUG SET-ACTIVE-EXPIRE 0; SET a x PX 5; SET b y");
     run(&mut shards[0], 9, "BITOP OR c a b");
-    assert!(text(&told(&mut Merge::new(1), &mut shards)).ends_with("SET c y"));
+    assert!(text(&reported(&mut Merge::new(1), &mut shards)).ends_with("SET c y"));
 }
 
 #[test]
@@ -260,7 +260,7 @@ pub(crate) fn a_key_that_has_expired_goes_before_it_is_made_anew() {
     let mut shards = [mirrored()];
     run(&mut shards[0], 1, "DEBUG SET-ACTIVE-EXPIRE 0; SET n 7 PX 5");
     run(&mut shards[0], 9, "INCR n");
-    assert_eq!(text(&told(&mut Merge::new(1), &mut shards)), "SET n 7 PXAT 6; DEL n; INCR n");
+    assert_eq!(text(&reported(&mut Merge::new(1), &mut shards)), "SET n 7 PXAT 6; DEL n; INCR n");
 }
 
 #[test]
@@ -273,15 +273,15 @@ pub(crate) fn a_cross_shard_transaction_is_replicated_whole_and_in_order() {
         put_step(&mut steps, 0, 0, 0, &[b"INCR", key]);
         steps
     });
-    let hold: [&[u8]; 5] = [b"\0hold", &tid, b"0", b"1", b"0"];
-    apply(&mut shards[0], 1, 0, &hold);
+    let prepare: [&[u8]; 5] = [b"\0hold", &tid, b"0", b"1", b"0"];
+    apply(&mut shards[0], 1, 0, &prepare);
     apply(&mut shards[0], 1, 0, &[&b"\0verdict"[..], &tid, b"1", &home, b"1", &other]);
     run(&mut shards[0], 1, "SET later 1");
-    assert_eq!(text(&told(&mut merge, &mut shards)), "");
+    assert_eq!(text(&reported(&mut merge, &mut shards)), "");
     run(&mut shards[1], 1, "SET b 5");
-    apply(&mut shards[1], 1, 0, &hold);
+    apply(&mut shards[1], 1, 0, &prepare);
     apply(&mut shards[1], 1, 0, &[&b"\0part"[..], &tid, b"1", &other]);
-    assert_eq!(text(&told(&mut merge, &mut shards)), "SET b 5; FLUSHDB; INCR b; INCR a; SET later 1");
+    assert_eq!(text(&reported(&mut merge, &mut shards)), "SET b 5; FLUSHDB; INCR b; INCR a; SET later 1");
 }
 
 #[test]

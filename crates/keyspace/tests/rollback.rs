@@ -158,8 +158,8 @@ pub(crate) fn what_is_undone_leaves_nothing_behind() {
         pair.both
             .iter_mut()
             .for_each(|keyspace| keyspace.set_interest(Interest { messages: true, keys: true }));
-        let hold = drive("hold", TxnId { node: 9, start: 1, n: 1 }, &[b"0", b"0", b"0", b"held"]);
-        pair.apply_to_both(&[vec![b"\0bootstrap".to_vec(), vec![5; 16], vec![7; 16]], hold]);
+        let prepare = drive("hold", TxnId { node: 9, start: 1, n: 1 }, &[b"0", b"0", b"0", b"held"]);
+        pair.apply_to_both(&[vec![b"\0bootstrap".to_vec(), vec![5; 16], vec![7; 16]], prepare]);
         let (mut snapshot, mut expected) = (Vec::new(), 0);
         for round in 0..120 {
             pair.time_ms += pair.lines.below(40) as u64;

@@ -164,11 +164,11 @@ fn the_first_bytes_tell_the_whole_directory_or_nothing() {
     r.run_args(0, &[b"\0directory.set", b"a", b"1", b"member.start.2", b"5 77", b"z", b""]);
     r.run(0, &format!("SET large {}", "x".repeat(5_000)));
     let snapshot = r.snapshot();
-    let told = |len: usize| Restore::metadata(&snapshot[..len]).unwrap();
-    let needed = (0..snapshot.len()).find(|len| told(*len).is_some()).unwrap();
+    let reported = |len: usize| Restore::metadata(&snapshot[..len]).unwrap();
+    let needed = (0..snapshot.len()).find(|len| reported(*len).is_some()).unwrap();
     assert!(needed < 1_000, "{needed} bytes are needed");
     for len in needed..=snapshot.len() {
-        assert_eq!(told(len).as_ref(), Some(r.keyspace.metadata()));
+        assert_eq!(reported(len).as_ref(), Some(r.keyspace.metadata()));
     }
 }
 

@@ -24,11 +24,11 @@ fn part(shard: &mut Shard, tid: TxnId, lines: &[&str]) -> String {
 #[test]
 pub(crate) fn a_locked_key_stops_a_command_and_those_after_it() {
     let mut s = Shard::new(0, 1);
-    assert_eq!(s.hold(A, &["a"]), "+HELD");
+    assert_eq!(s.prepare(A, &["a"]), "+HELD");
     assert!(s.keyspace.has_txn_locks() && s.keyspace.conflicts_with_lock(&[b"GET", b"a"]));
     assert!(!s.keyspace.conflicts_with_lock(&[b"GET", b"b"]) && s.keyspace.conflicts_with_lock(&[b"DBSIZE"]));
-    let told = s.pipeline(&["SET b 1", "SET a 1", "SET b 2", "\\0settled x", "GET b"].map(line));
-    assert_eq!(told, ["+OK", "stopped", "stopped", "-ERR syntax error", "stopped"]);
+    let reported = s.pipeline(&["SET b 1", "SET a 1", "SET b 2", "\\0settled x", "GET b"].map(line));
+    assert_eq!(reported, ["+OK", "stopped", "stopped", "-ERR syntax error", "stopped"]);
     for text in ["MSET b 1 a 1", "KEYS *", "FLUSHALL", "SORT b BY w_*", "ONCE 1 1 SET a 1", "DEBUG DIGEST"] {
         assert_eq!(s.run(text), "stopped", "{text}");
     }
@@ -41,8 +41,8 @@ pub(crate) fn a_locked_key_stops_a_command_and_those_after_it() {
 #[test]
 pub(crate) fn a_lock_applies_within_its_entry() {
     let mut s = Shard::new(0, 1);
-    let hold = drive("hold", A, &[b"0", b"0", b"0", b"a"]);
-    assert_eq!(s.pipeline(&[hold, line("SET a 1"), line("SET b 1")]), ["+HELD", "stopped", "stopped"]);
+    let prepare = drive("hold", A, &[b"0", b"0", b"0", b"a"]);
+    assert_eq!(s.pipeline(&[prepare, line("SET a 1"), line("SET b 1")]), ["+HELD", "stopped", "stopped"]);
     let release = drive("part", A, &[b"0", b""]);
     assert_eq!(s.pipeline(&[line("SET a 1"), release, line("SET a 2")]), ["stopped", "+DONE", "stopped"]);
     assert_eq!(s.run("EXISTS a"), "0");
@@ -52,7 +52,7 @@ pub(crate) fn a_lock_applies_within_its_entry() {
 pub(crate) fn a_transaction_is_stopped_as_a_whole_also_for_what_it_watches() {
     let mut s = Shard::new(0, 1);
     let watch = Watch { db: 0, key: b"a", as_of_version: 0, existed: false };
-    s.hold(A, &["a"]);
+    s.prepare(A, &["a"]);
     let mut exec = |watches: &[Watch<'_>], lines: &[&[u8]]| {
         let mut batch = BatchBuilder::new();
         batch.begin_transaction(watches, lines.len());
@@ -92,7 +92,7 @@ pub(crate) fn nothing_commits_without_a_lock() {
     assert_eq!(part(&mut s, A, &["SET a 1"]), "+PASSED");
     assert_eq!(s.run("EXISTS a"), "0");
     // A lock does not time out either, however long its owner is silent.
-    assert_eq!(s.hold(B, &["a"]), "+HELD");
+    assert_eq!(s.prepare(B, &["a"]), "+HELD");
     s.time_ms += 1_000_000;
     assert_eq!((s.run("GET a"), part(&mut s, B, &["SET a 1"])), ("stopped".to_owned(), "+DONE".to_owned()));
     assert_eq!(s.run("GET a"), "1");
@@ -103,19 +103,22 @@ pub(crate) fn an_aborted_transaction_never_locks_again() {
     let mut s = Shard::new(0, 1);
     let third = TxnId { n: 3, ..A };
     assert_eq!(s.run_line(drive("void", third, &[])), "+VOID");
-    assert_eq!((s.hold(A, &["a"]), s.hold(third, &["a"])), ("+BARRED".to_owned(), "+BARRED".to_owned()));
+    assert_eq!(
+        (s.prepare(A, &["a"]), s.prepare(third, &["a"])),
+        ("+BARRED".to_owned(), "+BARRED".to_owned())
+    );
     assert_eq!(commit_record(&mut s, third, &["SET a 1"]), "+VOID");
     let fourth = TxnId { n: 4, ..A };
-    assert_eq!((s.hold(fourth, &["a"]), s.hold(B, &["b"])), ("+HELD".to_owned(), "+HELD".to_owned()));
+    assert_eq!((s.prepare(fourth, &["a"]), s.prepare(B, &["b"])), ("+HELD".to_owned(), "+HELD".to_owned()));
     assert_eq!(s.run_line(drive("void", fourth, &[])), "+VOID");
-    assert_eq!((s.hold(fourth, &["b"]), s.run("SET a 1")), ("+BARRED".to_owned(), "+OK".to_owned()));
-    assert_eq!(s.hold(TxnId { start: 2, ..A }, &["a"]), "+HELD", "of a later start");
+    assert_eq!((s.prepare(fourth, &["b"]), s.run("SET a 1")), ("+BARRED".to_owned(), "+OK".to_owned()));
+    assert_eq!(s.prepare(TxnId { start: 2, ..A }, &["a"]), "+HELD", "of a later start");
 }
 
 #[test]
 pub(crate) fn a_commit_record_is_kept_until_all_know_of_it() {
     let mut s = Shard::new(0, 1);
-    s.hold(A, &["n"]);
+    s.prepare(A, &["n"]);
     let (now, own, other) = (s.time_ms.to_string(), steps(&["INCR n"]), steps(&["INCR m"]));
     let words = [now.as_bytes(), &own, b"2", &other, b"1", b""];
     for _ in 0..2 {
@@ -126,13 +129,13 @@ pub(crate) fn a_commit_record_is_kept_until_all_know_of_it() {
     assert_eq!(s.keyspace.commit_record(A), Some((s.time_ms, vec![(1, &b""[..]), (2, &other[..])])));
     assert_eq!(s.run_line(drive("settled", A, &[b"1", b"2"])), "+OK");
     assert_eq!(
-        (s.run_line(drive("void", A, &[])), s.hold(A, &["n"])),
+        (s.run_line(drive("void", A, &[])), s.prepare(A, &["n"])),
         ("+DONE".to_owned(), "+BARRED".to_owned())
     );
     s.run_line(drive("settled", A, &[]));
     assert_eq!(s.keyspace.commit_record(A), None);
     // A node that has started anew asks for nothing any more.
-    s.hold(B, &["n"]);
+    s.prepare(B, &["n"]);
     commit_record(&mut s, B, &["INCR n"]);
     let header = s.header(B.node, B.start + 1);
     s.apply(&header, BatchBuilder::new()).unwrap();
@@ -146,7 +149,7 @@ pub(crate) fn locked_keys_are_skipped_and_revisited_on_release() {
     s.run("SET b v PX 10");
     assert_eq!(s.run("BLPOP list other 0"), "");
     let (at_ms, deadline) = (s.time_ms + 5, Some(s.time_ms + 10));
-    assert_eq!((s.hold(A, &["a", "list"]), s.keyspace.next_expiry()), ("+HELD".to_owned(), deadline));
+    assert_eq!((s.prepare(A, &["a", "list"]), s.keyspace.next_expiry()), ("+HELD".to_owned(), deadline));
     s.time_ms += 100;
     assert_eq!((s.run("GET b"), s.keyspace.next_expiry()), ("nil".to_owned(), None));
     assert_eq!(s.run("\\0evict a b"), "0");
@@ -154,12 +157,12 @@ pub(crate) fn locked_keys_are_skipped_and_revisited_on_release() {
     let served = s.pipeline(&[line("RPUSH other x")]);
     assert_eq!(served, ["1"], "the other key of who waits is held");
     let now = at_ms.to_string();
-    let told = s.pipeline(&[drive(
+    let reported = s.pipeline(&[drive(
         "verdict",
         A,
         &[now.as_bytes(), &steps(&["APPEND a w", "COPY a c", "PERSIST c"])],
     )]);
-    assert_eq!(told, ["+DONE", "served [other, x]"]);
+    assert_eq!(reported, ["+DONE", "served [other, x]"]);
     assert_eq!((s.run("GET c"), s.run("GET a")), ("vw".to_owned(), "nil".to_owned()));
     assert_eq!(s.keyspace.expired_backlog(), 0);
 }
@@ -172,7 +175,7 @@ fn jobs_resume_after_a_shard_lock_identically_on_a_restored_replica() {
             ["QADD", queue, &format!("INCR {queue}:done"), "CALL", "DELAY", delay].map(Vec::from).into(),
         );
     }
-    assert_eq!(s.hold(A, &[]), "+HELD");
+    assert_eq!(s.prepare(A, &[]), "+HELD");
     s.restart_twin();
     s.time_ms += 100;
     assert_eq!(part(&mut s, A, &[]), "+DONE");
@@ -185,12 +188,12 @@ fn jobs_resume_after_a_shard_lock_identically_on_a_restored_replica() {
 #[test]
 pub(crate) fn writes_execute_at_the_time_of_the_transaction() {
     let mut s = Shard::new(0, 1);
-    s.hold(A, &["a"]);
+    s.prepare(A, &["a"]);
     let (later, now) = (s.time_ms + 50, s.time_ms);
     let steps_of_a = steps(&["SET a 1 PX 100"]);
     assert_eq!(s.run_line(drive("part", A, &[later.to_string().as_bytes(), &steps_of_a])), "+DONE");
     assert_eq!((s.keyspace.time_ms(), s.run("PEXPIRETIME a")), (later, format!("{}", later + 100)));
-    s.hold(B, &["b"]);
+    s.prepare(B, &["b"]);
     assert_eq!(
         s.run_line(drive("part", B, &[now.to_string().as_bytes(), &steps(&["SET b 1 PX 100"])])),
         "+DONE"
@@ -201,7 +204,7 @@ pub(crate) fn writes_execute_at_the_time_of_the_transaction() {
 #[test]
 pub(crate) fn parts_are_not_refused_for_want_of_memory() {
     let mut s = Shard::new(0, 1);
-    s.hold(A, &["a"]);
+    s.prepare(A, &["a"]);
     let mut batch = BatchBuilder::new();
     let line = drive("part", A, &[b"1", &steps(&["SET a 1", "EVAL return(redis.call('SET','b',1)) 0"])]);
     batch.command(0, &line.iter().map(Vec::as_slice).collect::<Vec<_>>());
@@ -231,7 +234,7 @@ pub(crate) fn watched_keys_are_locked_too() {
 pub(crate) fn the_whole_shard_can_be_locked() {
     let mut s = Shard::new(0, 1);
     s.run("SET a 1 PX 10");
-    assert_eq!((s.hold(A, &[]), s.hold(B, &["x"])), ("+HELD".to_owned(), "+REFUSED".to_owned()));
+    assert_eq!((s.prepare(A, &[]), s.prepare(B, &["x"])), ("+HELD".to_owned(), "+REFUSED".to_owned()));
     s.time_ms += 100;
     s.restart_twin();
     assert_eq!((s.run("SET new 1"), s.keyspace.next_expiry()), ("stopped".to_owned(), None));
@@ -240,21 +243,21 @@ pub(crate) fn the_whole_shard_can_be_locked() {
         (commit_record(&mut s, A, &["FLUSHALL", "SET b 1"]), s.run("KEYS *")),
         ("+DONE".to_owned(), "[b]".to_owned())
     );
-    assert_eq!(s.hold(A, &[]), "+BARRED");
+    assert_eq!(s.prepare(A, &[]), "+BARRED");
 }
 
 #[test]
 pub(crate) fn a_command_of_one_shard_has_its_turn() {
     let mut s = Shard::new(0, 1);
-    let hold = |s: &mut Shard, tid: TxnId| {
+    let prepare = |s: &mut Shard, tid: TxnId| {
         let age = s.time_ms.to_string();
         s.run_line(drive("hold", tid, &[b"0", age.as_bytes(), b"0", b"a"]))
     };
-    assert_eq!((hold(&mut s, A), s.run("INCR a")), ("+HELD".to_owned(), "stopped".to_owned()));
+    assert_eq!((prepare(&mut s, A), s.run("INCR a")), ("+HELD".to_owned(), "stopped".to_owned()));
     s.time_ms += 1;
     commit_record(&mut s, A, &["SET a 1"]);
     assert_eq!(
-        (hold(&mut s, B), s.run("INCR a"), hold(&mut s, B)),
+        (prepare(&mut s, B), s.run("INCR a"), prepare(&mut s, B)),
         ("+REFUSED".into(), "2".into(), "+HELD".into())
     );
 }
@@ -285,7 +288,7 @@ pub(crate) fn a_rerouted_script_has_no_effect() {
     s.restart_twin();
     assert_eq!(before, digest(&s));
     assert_eq!(s.pipeline(&[script("return(7)")]), ["7", "served [{b}list, x]"]);
-    s.hold(A, &["{b}held"]);
+    s.prepare(A, &["{b}held"]);
     assert_eq!(s.run("EVAL redis.call('GET','{b}held') 0"), "strayed");
     assert_eq!(s.run("EVAL return(redis.call('GET','{b}old')) 0"), "2");
 }
@@ -293,26 +296,26 @@ pub(crate) fn a_rerouted_script_has_no_effect() {
 #[test]
 pub(crate) fn a_transaction_that_releases_keys_regains_them_before_younger_ones() {
     let mut s = Shard::new(0, 1);
-    let hold =
+    let prepare =
         |s: &mut Shard, tid: TxnId, age: &[u8]| s.run_line(drive("hold", tid, &[b"0", age, b"0", b"a"]));
     assert_eq!(
-        (hold(&mut s, A, b"1"), s.run_line(drive("part", A, &[b"0", b""]))),
+        (prepare(&mut s, A, b"1"), s.run_line(drive("part", A, &[b"0", b""]))),
         ("+HELD".to_owned(), "+DONE".to_owned())
     );
-    assert_eq!(hold(&mut s, B, b"2"), "+REFUSED");
+    assert_eq!(prepare(&mut s, B, b"2"), "+REFUSED");
     let again = TxnId { n: 2, ..A };
     assert_eq!(
-        (hold(&mut s, again, b"1"), commit_record(&mut s, again, &[])),
+        (prepare(&mut s, again, b"1"), commit_record(&mut s, again, &[])),
         ("+HELD".to_owned(), "+DONE".to_owned())
     );
-    assert_eq!(hold(&mut s, B, b"2"), "+HELD");
+    assert_eq!(prepare(&mut s, B, b"2"), "+HELD");
 }
 
 #[test]
 pub(crate) fn a_lease_outlasts_a_transaction_lock() {
     let mut s = Shard::new(0, 1);
     assert_eq!(s.run("GETLEASE a 10"), "[nil, 1700000000000000, 0]");
-    s.hold(A, &["a"]);
+    s.prepare(A, &["a"]);
     let now = s.time_ms.to_string();
     s.time_ms += 100;
     let steps = steps(&["SET a filled IFTOKEN 1700000000000000"]);
@@ -329,7 +332,7 @@ pub(crate) fn what_the_server_does_by_itself_waits_too() {
         "1"
     );
     s.run("\\0capture changes user:");
-    s.hold(A, &["n", "changes"]);
+    s.prepare(A, &["n", "changes"]);
     s.time_ms += 20;
     assert_eq!(
         (s.run("SET user:1 x"), s.run("SET other x PX 5")),
@@ -366,9 +369,9 @@ pub(crate) fn jobs_and_patterns_do_not_reach_other_shards() {
 #[test]
 pub(crate) fn parts_that_are_not_done_have_a_bound() {
     let mut s = Shard::new(0, 1);
-    s.hold(A, &["a"]);
+    s.prepare(A, &["a"]);
     assert_eq!(s.run_line(drive("verdict", A, &[b"1", b"", b"1", &vec![0; 64 << 20]])), "+DONE");
-    assert_eq!(s.hold(B, &["b"]), "+OVERLOADED");
+    assert_eq!(s.prepare(B, &["b"]), "+OVERLOADED");
     s.run_line(drive("settled", A, &[b"1"]));
-    assert_eq!(s.hold(B, &["b"]), "+HELD");
+    assert_eq!(s.prepare(B, &["b"]), "+HELD");
 }

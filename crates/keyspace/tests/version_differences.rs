@@ -27,7 +27,7 @@ fn the_lag_of_a_group_is_what_it_has_yet_to_read() {
         (3, "XDEL s 4-0", "0"),
         (4, "XDEL s 2-0", "0"),
     ];
-    let told = |level| {
+    let reported = |level| {
         steps.map(|(read, line, _)| {
             let mut r = Replica::at_level(level, 7);
             (1..5).for_each(|n| assert!(r.run(0, &format!("XADD s {n}-0 f v")).ends_with("-0\"")));
@@ -39,8 +39,8 @@ fn the_lag_of_a_group_is_what_it_has_yet_to_read() {
             lag(&mut r)
         })
     };
-    assert_eq!(told(6), steps.map(|(_, _, left)| left));
-    assert_ne!(told(5), steps.map(|(_, _, left)| left));
+    assert_eq!(reported(6), steps.map(|(_, _, left)| left));
+    assert_ne!(reported(5), steps.map(|(_, _, left)| left));
 }
 
 #[test]

@@ -193,7 +193,7 @@ impl Keyspace {
         };
         self.events.begin(None);
         // A caller that stores changesets has taken those of the last entry.
-        self.scans.regions.iter_mut().for_each(|regions| regions.outbox.clear());
+        self.observers.regions.iter_mut().for_each(|regions| regions.outbox.clear());
         // A skipped batch raises the cluster version too, because the batch that raises it is not resent.
         self.meta.level = self.meta.level.max(header.semantics);
         self.memory_short = header.memory_short;
@@ -260,13 +260,13 @@ impl Keyspace {
         if !applied.skipped() || applied.outcome == Outcome::Damaged {
             host.before(applied.commands, self);
         }
-        if self.scans.regions.is_some() {
+        if self.observers.regions.is_some() {
             self.finish_entry_in_region(payload.len());
         }
         self.update_timers();
         applied.changed = self.version() != version;
         self.extend_digest(payload, replies);
-        if !self.scans.is_idle() {
+        if !self.observers.is_idle() {
             self.bound_memory_after_entry();
         }
         applied
@@ -391,11 +391,11 @@ impl Keyspace {
         self.meta.index = index;
         self.meta.term = entry_term;
         let before_ms = self.meta.time_ms;
-        if time_ms > before_ms && !self.scans.views.waiting.is_empty() {
+        if time_ms > before_ms && !self.observers.views.waiting.is_empty() {
             self.open_waiting_views();
         }
         self.meta.time_ms = self.meta.time_ms.max(time_ms);
-        if let Some(history) = &mut self.scans.history {
+        if let Some(history) = &mut self.observers.history {
             history.begin_entry(self.meta.time_ms, self.meta.version);
         }
         if self.level().supports_once && self.meta.timed_term != entry_term {

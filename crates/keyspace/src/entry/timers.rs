@@ -196,8 +196,8 @@ impl Keyspace {
                 continue;
             };
             let is_due = |event: Option<u64>| event.is_some_and(|event_ms| event_ms <= now.ms);
-            let (has_news, has_work) = (is_due(queue.next_event(before)), is_due(queue.next_timer(now)));
-            if has_news {
+            let (has_event, has_work) = (is_due(queue.next_event(before)), is_due(queue.next_timer(now)));
+            if has_event {
                 self.blocked.signal(*db, key, false);
             }
             if has_work {

@@ -52,7 +52,7 @@ struct Boundaries(Vec<usize>);
 
 impl Host for Boundaries {
     fn before(&mut self, _: usize, keyspace: &Keyspace) {
-        self.0.extend(keyspace.scans.journal.as_ref().map(|journal| journal.events.len()));
+        self.0.extend(keyspace.observers.journal.as_ref().map(|journal| journal.events.len()));
     }
 }
 
@@ -61,7 +61,7 @@ impl LostWrites {
     #[must_use]
     pub fn new(mut keyspace: Keyspace, now_ms: u64) -> Self {
         let shared_token = if keyspace.meta.sessions.len() > 0 { keyspace.meta.last_token } else { 0 };
-        let journal = keyspace.scans.journal.insert(Box::default());
+        let journal = keyspace.observers.journal.insert(Box::default());
         journal.deferred = Some(DeferredEffects { now_ms, shared_token, ..DeferredEffects::default() });
         journal.keeps_values = true;
         Self(keyspace)
@@ -92,7 +92,7 @@ impl LostWrites {
         self.0.with_journal(|_, journal| journal.deferred().is_finished = true);
         self.0.put_deferred_if(|_| true);
         self.0.with_journal(|_, journal| journal.delete_skipped_sets());
-        let events = self.0.scans.journal.take().map(|journal| journal.events).unwrap_or_default();
+        let events = self.0.observers.journal.take().map(|journal| journal.events).unwrap_or_default();
         commands_of(events).into_iter().map(|command| vec![command]).collect()
     }
 }
@@ -119,9 +119,9 @@ impl Journal {
 impl Keyspace {
     /// Runs `f` with the journal, which is detached meanwhile.
     fn with_journal(&mut self, f: impl FnOnce(&Self, &mut Journal)) {
-        if let Some(mut journal) = self.scans.journal.take() {
+        if let Some(mut journal) = self.observers.journal.take() {
             f(self, &mut journal);
-            self.scans.journal = Some(journal);
+            self.observers.journal = Some(journal);
         }
     }
 

@@ -28,7 +28,7 @@ impl PsyncSource<'_> {
     /// If there is no full sync with this number.
     #[expect(clippy::disallowed_methods, reason = "it only sizes a slice of node-local work")]
     pub fn slice(&mut self, number: u64) -> Result<Slice, ResyncReason> {
-        let journal = self.0.scans.journal.as_mut();
+        let journal = self.0.observers.journal.as_mut();
         let scan =
             journal.and_then(|journal| journal.scans.get_mut(&number)).ok_or(ResyncReason::Replaced)?;
         let (mut records, mut bytes) = (Vec::new(), 0);

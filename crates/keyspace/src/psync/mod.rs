@@ -38,7 +38,9 @@ pub struct PsyncSource<'a>(&'a mut Keyspace);
 impl PsyncSource<'_> {
     /// Aborts all full syncs and stops recording changes.
     pub fn end(&mut self) {
-        for scan in self.0.scans.journal.take().into_iter().flat_map(|journal| journal.scans.into_values()) {
+        for scan in
+            self.0.observers.journal.take().into_iter().flat_map(|journal| journal.scans.into_values())
+        {
             self.0.free_tables_lazily(scan.abort());
         }
     }
@@ -46,12 +48,14 @@ impl PsyncSource<'_> {
     /// Starts a full sync of the current keys, under a number of the caller's choice, and starts recording changes.
     pub fn begin_full_sync(&mut self, number: u64) {
         let scan = SnapshotScan::new(self.0.databases(), self.0.version());
-        self.0.scans.journal.get_or_insert_default().scans.insert(number, scan);
+        self.0.observers.journal.get_or_insert_default().scans.insert(number, scan);
     }
 
     /// Ends or aborts a full sync.
     pub fn end_full_sync(&mut self, number: u64) {
-        if let Some(scan) = self.0.scans.journal.as_mut().and_then(|journal| journal.scans.remove(&number)) {
+        if let Some(scan) =
+            self.0.observers.journal.as_mut().and_then(|journal| journal.scans.remove(&number))
+        {
             self.0.free_tables_lazily(scan.abort());
         }
     }
@@ -62,7 +66,7 @@ impl PsyncSource<'_> {
     /// If some changes were not recorded.
     pub fn changes(&mut self) -> Result<Changes, ResyncReason> {
         self.0.flush_journal();
-        let journal = self.0.scans.journal.as_mut().ok_or(ResyncReason::Replaced)?;
+        let journal = self.0.observers.journal.as_mut().ok_or(ResyncReason::Replaced)?;
         if journal.has_overflowed() {
             return Err(ResyncReason::Overflow);
         }
@@ -81,7 +85,7 @@ impl Keyspace {
     /// The PSYNC journal, if active, after translating all pending changes.
     pub(crate) fn journal(&mut self) -> Option<&mut Journal> {
         self.flush_journal();
-        self.scans.journal.as_deref_mut()
+        self.observers.journal.as_deref_mut()
     }
 
     /// Executes this shard's writes of a cross-shard transaction, and records them as one journal event. At the coordinator shard, `others`

@@ -84,7 +84,8 @@ impl Keyspace {
 
     /// Translates the changes that were made outside of commands.
     pub(crate) fn flush_journal(&mut self) {
-        let Some(journal) = self.scans.journal.as_ref().filter(|journal| !journal.touched.is_empty()) else {
+        let Some(journal) = self.observers.journal.as_ref().filter(|journal| !journal.touched.is_empty())
+        else {
             return;
         };
         if journal.deferred.is_some() {
@@ -101,7 +102,7 @@ impl Keyspace {
     }
 
     fn put_touched(&mut self, cause: &mut Cause<'_>) {
-        let Some(journal) = self.scans.journal.as_deref_mut() else { return };
+        let Some(journal) = self.observers.journal.as_deref_mut() else { return };
         let (mut touched, rules) = (std::mem::take(&mut journal.touched), &self.settings.rules);
         journal.keeps_values = false;
         if touched.is_empty() || cause.translation == Psync::Silent || journal.has_overflowed() {
@@ -237,14 +238,14 @@ impl KeyWriter<'_> {
                 }
             }
             (_, old, Value::Stream(new)) => {
-                let is_told = match old {
+                let is_propagated = match old {
                     Some(Value::Stream(old)) => {
                         streams::difference(self, cause.effects.change, cause.args, old, new)
                     }
                     _ if cause.effects.change != Change::AddEntry || new.is_empty() => false,
                     _ => streams::difference(self, cause.effects.change, cause.args, &Stream::new(), new),
                 };
-                if !is_told {
+                if !is_propagated {
                     return false;
                 }
             }

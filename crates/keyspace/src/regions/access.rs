@@ -149,7 +149,7 @@ impl Keyspace {
     #[inline]
     #[must_use]
     pub fn placement(&self) -> Option<&Arc<Placement>> {
-        self.scans.regions.as_ref().map(|regions| &regions.placement)
+        self.observers.regions.as_ref().map(|regions| &regions.placement)
     }
 
     /// Checks that a command may run in this region now.
@@ -281,7 +281,7 @@ impl Keyspace {
 
     /// Opens a ONCE session of another region at its first forwarded command, unless this region may have had it before.
     pub(crate) fn open_foreign_session(&mut self, token: u64) {
-        let Some(regions) = &mut self.scans.regions else { return };
+        let Some(regions) = &mut self.observers.regions else { return };
         let core = &mut regions.core;
         core.forgotten_session = core.forgotten_session.max(self.meta.sessions.take_last_dropped());
         let newest = self.meta.last_token.max(self.meta.time_ms * 1000) + TOKEN_LEAD_MAX;

@@ -61,7 +61,7 @@ impl Keyspace {
 
     /// Called when the users or the functions change.
     pub(crate) fn note_config_change(&mut self) {
-        if let Some(regions) = self.scans.regions.as_mut().filter(|regions| !regions.recorder.is_muted) {
+        if let Some(regions) = self.observers.regions.as_mut().filter(|regions| !regions.recorder.is_muted) {
             regions.core.has_config_changed |= regions.live.progress.table.primary == regions.core.me;
         }
     }

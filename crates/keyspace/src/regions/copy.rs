@@ -137,7 +137,7 @@ impl Keyspace {
         if chunk == 0 {
             self.check_may_join()?;
             // The void writes of an earlier membership stay listed.
-            let kept = self.scans.regions.as_mut().map(|regions| std::mem::take(&mut regions.conflicts));
+            let kept = self.observers.regions.as_mut().map(|regions| std::mem::take(&mut regions.conflicts));
             self.forget_regions();
             if !is_injected(Bug::VoidWritesStay) {
                 self.flush_all();
@@ -146,11 +146,11 @@ impl Keyspace {
                 phase: Phase::Joining { attempt, next_chunk: 0, pending: Vec::new() },
                 ..Core::default()
             };
-            self.scans.regions =
+            self.observers.regions =
                 Some(Box::new(Regions { core, conflicts: kept.unwrap_or_default(), ..Regions::default() }));
             self.meta.sessions.take_last_dropped();
         }
-        let mut pending = match self.scans.regions.as_mut().map(|regions| &mut regions.core.phase) {
+        let mut pending = match self.observers.regions.as_mut().map(|regions| &mut regions.core.phase) {
             Some(Phase::Joining { attempt: current, next_chunk, pending })
                 if (*current, *next_chunk) == (attempt, chunk) =>
             {
@@ -161,7 +161,7 @@ impl Keyspace {
         // After a damaged chunk the next one is refused. This one cannot fail, because it has changed keys.
         let is_valid = take_items(&mut pending, bytes, |kind, body| self.load_item(kind, body)).is_ok();
         if let Some(phase @ Phase::Joining { .. }) =
-            self.scans.regions.as_mut().map(|regions| &mut regions.core.phase)
+            self.observers.regions.as_mut().map(|regions| &mut regions.core.phase)
         {
             *phase =
                 Phase::Joining { attempt, next_chunk: if is_valid { chunk + 1 } else { u64::MAX }, pending };
@@ -203,7 +203,8 @@ impl Keyspace {
 
     /// Ends the copy. The effects of the source's open changeset are taken out again, because that changeset will arrive whole.
     fn start_as_region(&mut self, mut regions: Box<Regions>, source: RegionId) {
-        regions.conflicts = self.scans.regions.take().map(|joining| joining.conflicts).unwrap_or_default();
+        regions.conflicts =
+            self.observers.regions.take().map(|joining| joining.conflicts).unwrap_or_default();
         let open = regions.live.progress.number_of(source) + 1;
         let is_open = |effect: &crate::state::regions::effect::Effect| {
             (effect.region(), effect.origin.number) == (source, open)
@@ -221,7 +222,7 @@ impl Keyspace {
                 |history, fold| history.remove_effects(fold, is_open),
             );
         }
-        self.scans.regions = Some(regions);
+        self.observers.regions = Some(regions);
         self.update_keys(lagging);
         self.expire_members();
         self.timers.all_keys_changed();

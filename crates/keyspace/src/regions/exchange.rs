@@ -250,7 +250,7 @@ impl Keyspace {
             rules: &self.settings.rules,
             lagging: Vec::new(),
         };
-        if let Some(regions) = &mut self.scans.regions {
+        if let Some(regions) = &mut self.observers.regions {
             change(regions, &mut around);
         }
         around.lagging
@@ -312,7 +312,7 @@ impl Keyspace {
         changesets: impl Iterator<Item = Changeset>,
     ) -> Result<(), CommandError> {
         let regions = self
-            .scans
+            .observers
             .regions
             .as_mut()
             .filter(|regions| matches!(regions.core.phase, Phase::Active))
@@ -347,7 +347,7 @@ impl Keyspace {
             }
         });
         if let Some(regions) =
-            self.scans.regions.as_mut().filter(|_| is_injected(Bug::ReplayTearsTransaction))
+            self.observers.regions.as_mut().filter(|_| is_injected(Bug::ReplayTearsTransaction))
         {
             let needs_replay = |key: &mut Lagging| {
                 regions.live.keys.iter().any(|(hash, history)| *hash == key.0 && history.lag == Lag::Replay)
@@ -373,7 +373,7 @@ impl Keyspace {
     /// Gives these keys the values that their histories have.
     pub(super) fn update_keys(&mut self, lagging: Vec<Lagging>) {
         for (hash, db, key) in &lagging {
-            let Some(regions) = &mut self.scans.regions else { return };
+            let Some(regions) = &mut self.observers.regions else { return };
             let (id, now_ms, rules) = (
                 KeyId { hash: *hash, db: *db, key: key.as_bytes() },
                 self.meta.time_ms,
@@ -420,7 +420,7 @@ impl Keyspace {
 
     /// Takes over the users, the functions and the fencing tokens of the applied changesets.
     pub(super) fn adopt_from_regions(&mut self) {
-        let Some(regions) = &mut self.scans.regions else { return };
+        let Some(regions) = &mut self.observers.regions else { return };
         let tokens = regions.live.progress.peers.values().map(|peer| peer.last.last_token);
         self.meta.last_token = tokens.fold(self.meta.last_token, u64::max);
         if let Some((stamp, config)) =
@@ -434,7 +434,7 @@ impl Keyspace {
     }
 
     pub(super) fn refresh_regions(&mut self) {
-        let Some(regions) = &mut self.scans.regions else { return };
+        let Some(regions) = &mut self.observers.regions else { return };
         if regions.refresh() {
             self.timers.all_keys_changed();
         }

@@ -244,13 +244,13 @@ impl Keyspace {
         }
         let (table, added) = progress.changed_table(regions.core.me, change)?;
         if let Some(founded) = founded {
-            self.scans.regions = Some(Box::new(founded));
+            self.observers.regions = Some(Box::new(founded));
             self.meta.sessions.take_last_dropped();
         }
         if is_takeover && !is_injected(Bug::TakeoverReusesTokens) {
             self.skip_tokens_of_lost_region();
         }
-        let regions = self.scans.regions.as_mut().ok_or(NO_GROUP)?;
+        let regions = self.observers.regions.as_mut().ok_or(NO_GROUP)?;
         (regions.live.progress.table, regions.core.has_config_changed) = (table, true);
         regions.table_changed();
         self.close_changeset();
@@ -266,7 +266,7 @@ impl Keyspace {
         self.regions().filter(|regions| (regions.group(), regions.me()) == identity).ok_or(NO_GROUP)?;
         self.close_changeset();
         let regions = self
-            .scans
+            .observers
             .regions
             .as_mut()
             .filter(|regions| matches!(regions.core.phase, Phase::Active))
@@ -286,7 +286,7 @@ impl Keyspace {
         &mut self,
         changesets: impl Iterator<Item = Changeset>,
     ) -> Result<(), CommandError> {
-        let Regions { core, live, conflicts, .. } = self.scans.regions.as_deref_mut().ok_or(NO_GROUP)?;
+        let Regions { core, live, conflicts, .. } = self.observers.regions.as_deref_mut().ok_or(NO_GROUP)?;
         let Phase::Removed { next_void } = &mut core.phase else { return Err(NO_GROUP) };
         for changeset in changesets {
             if (changeset.region(), changeset.number()) != (core.me, *next_void) {

@@ -87,17 +87,17 @@ impl Keyspace {
     /// The region state, if this cluster is an active-active region.
     #[must_use]
     pub fn regions(&self) -> Option<&Regions> {
-        self.scans.regions.as_deref()
+        self.observers.regions.as_deref()
     }
 
     /// Takes the changesets that the last entry has closed or received. The node must store them (R192).
     pub fn take_changesets(&mut self) -> Vec<Changeset> {
-        self.scans.regions.as_mut().map(|regions| std::mem::take(&mut regions.outbox)).unwrap_or_default()
+        self.observers.regions.as_mut().map(|regions| std::mem::take(&mut regions.outbox)).unwrap_or_default()
     }
 
     /// Ends the membership in a group of regions. Outside of apply, call it only on a state that will seed a new cluster (R154).
     pub fn forget_regions(&mut self) {
-        if let Some(regions) = self.scans.regions.take() {
+        if let Some(regions) = self.observers.regions.take() {
             [regions.live]
                 .into_iter()
                 .chain(regions.checkpoint)

@@ -186,11 +186,11 @@ impl Regions {
     fn announce_required(&self, forecast: &Forecast<'_>, required: &mut Vector, plan: &mut Plan) {
         let is_member = |region: RegionId| self.live.progress.table.member(region).is_some();
         for next in forecast.candidates().filter(|next| is_member(next.region())) {
-            let is_news = |(region, number): (&RegionId, &u64)| {
+            let is_unseen = |(region, number): (&RegionId, &u64)| {
                 !is_member(*region)
                     && *number > number_in(required, *region).max(self.live.progress.number_of(*region))
             };
-            if next.header.seen.iter().any(is_news) {
+            if next.header.seen.iter().any(is_unseen) {
                 next.header.seen.iter().for_each(|(region, number)| raise(required, *region, *number));
                 plan.changesets.push(next.clone());
             }

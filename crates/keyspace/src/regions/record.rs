@@ -25,7 +25,7 @@ impl WriteCtx<'_> {
         self.keyspace.record_changes();
         let effects = &command.effects;
         let translation = Region::for_arguments(effects, self.args);
-        if let Some(regions) = &mut self.keyspace.scans.regions {
+        if let Some(regions) = &mut self.keyspace.observers.regions {
             regions.recorder.ignores_old_values = translation.follows_from_arguments();
         }
         let mut cause = Cause { effects, translation, db: self.db(), args: self.args, random: self.random() };
@@ -53,7 +53,7 @@ impl Keyspace {
     /// Called at the end of each entry.
     pub(crate) fn finish_entry_in_region(&mut self, entry_bytes: usize) {
         self.record_changes();
-        let Some(regions) = &mut self.scans.regions else { return };
+        let Some(regions) = &mut self.observers.regions else { return };
         regions.core.forgotten_session =
             regions.core.forgotten_session.max(self.meta.sessions.take_last_dropped());
         regions.count_bases(&self.databases, entry_bytes);
@@ -64,7 +64,7 @@ impl Keyspace {
 
     /// An unconditional write counts in other regions although it has changed nothing here (R165).
     fn touch_unchanged(&mut self, cause: &Cause<'_>) {
-        let Some(regions) = &mut self.scans.regions else { return };
+        let Some(regions) = &mut self.observers.regions else { return };
         let keys = cause.unconditional_keys();
         if keys.len() == regions.recorder.touched.len() {
             return;
@@ -87,7 +87,7 @@ impl Keyspace {
 
     fn record_effects(&mut self, cause: &mut Cause<'_>) {
         let compacts = self.level().measures_contents;
-        let Some(regions) = self.scans.regions.as_deref_mut() else { return };
+        let Some(regions) = self.observers.regions.as_deref_mut() else { return };
         let (recorder, rules, time_ms) = (&mut regions.recorder, &self.settings.rules, self.meta.time_ms);
         recorder.ignores_old_values = false;
         recorder
@@ -114,7 +114,7 @@ impl Keyspace {
             );
             recorder.staged.push((key, effects));
         }
-        if self.scans.undo.is_some() {
+        if self.observers.undo.is_some() {
             return;
         }
         let mut staged = std::mem::take(&mut recorder.staged);

@@ -280,7 +280,7 @@ impl Restore {
                 if records != self.records || checksum != self.checksum.digest() || !body.is_empty() {
                     return Err(RestoreError::Damaged);
                 }
-                keyspace.scans.regions = self.regions.take().map(|reader| reader.finish()).transpose()?;
+                keyspace.observers.regions = self.regions.take().map(|reader| reader.finish()).transpose()?;
                 keyspace.suspend_locked_expiries();
                 keyspace.update_timers();
                 self.ended = true;

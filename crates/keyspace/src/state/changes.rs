@@ -68,7 +68,7 @@ impl Keyspace {
         if is_past(record.expire_at_ms(), self.meta.time_ms) {
             return None;
         }
-        self.scans.save_old(db, hash, record, ChangeKind::InPlace);
+        self.observers.save_old(db, hash, record, ChangeKind::InPlace);
         self.trace(db, hash, key, || Change::Modify);
         self.note_written(db, key, false);
         let version = self.record_change(Effect::Modify, db, hash);
@@ -115,7 +115,7 @@ impl Keyspace {
         if is_past(record.expire_at_ms(), self.meta.time_ms) || !matches!(record.value, Value::Stream(_)) {
             return None;
         }
-        self.scans.save_old(db, hash, record, ChangeKind::InPlace);
+        self.observers.save_old(db, hash, record, ChangeKind::InPlace);
         let version = self.record_change(Effect::Modify, db, hash);
         if wakes {
             self.blocked.signal(db, key, false);
@@ -167,7 +167,7 @@ impl Keyspace {
             return;
         };
         let record = self.databases[db].table.at(place);
-        self.scans.save_old(db, hash, record, ChangeKind::Removal);
+        self.observers.save_old(db, hash, record, ChangeKind::Removal);
         let is_past = is_past(record.expire_at_ms(), self.meta.time_ms);
         if is_past {
             self.counters.expired();
@@ -206,7 +206,7 @@ impl Keyspace {
         if let Some(place) = fresh
             && !matches!(expiry, Expiry::At(_))
             && Str::is_long(bytes)
-            && self.scans.is_idle()
+            && self.observers.is_idle()
             && self.write_set.is_none()
             && self.written.is_none()
         {
@@ -232,7 +232,7 @@ impl Keyspace {
         if self.is_expired(record) {
             return false;
         }
-        self.scans.save_old(db, hash, record, ChangeKind::Expiry);
+        self.observers.save_old(db, hash, record, ChangeKind::Expiry);
         self.trace(db, hash, key, || Change::Expire(expire_at_ms));
         let version = self.record_change(Effect::Expiry, db, hash ^ expire_at_ms);
         self.events.changed(db, key);
@@ -249,7 +249,7 @@ impl Keyspace {
         if self.is_expired(record) {
             return None;
         }
-        self.scans.save_old(db, hash, record, ChangeKind::Removal);
+        self.observers.save_old(db, hash, record, ChangeKind::Removal);
         self.trace(db, hash, key, || Change::Remove);
         let version = self.record_change(Effect::Remove, db, hash);
         self.events.changed(db, key);
@@ -280,10 +280,10 @@ impl Keyspace {
         record.touch(version);
         record.stamp.set_access_bits(self.access.initial_bits(&self.settings));
         self.databases[db].insert(hash, record);
-        if let Some(history) = &mut self.scans.history {
+        if let Some(history) = &mut self.observers.history {
             history.key_created(db, hash, key);
         }
-        self.scans.track_write(db, hash, key, None, ChangeKind::Removal);
+        self.observers.track_write(db, hash, key, None, ChangeKind::Removal);
         self.inventory.key_created(hash, key);
     }
 
@@ -291,7 +291,7 @@ impl Keyspace {
     pub(crate) fn migrate_out(&mut self, db: usize, key: &[u8]) {
         let hash = self.hash(key);
         let Some(record) = self.databases[db].remove(hash, key) else { return };
-        self.scans.save_old(db, hash, &record, ChangeKind::Removal);
+        self.observers.save_old(db, hash, &record, ChangeKind::Removal);
         self.record_change(Effect::Remove, db, hash);
         if matches!(record.value, Value::Queue(_) | Value::Stream(_)) {
             self.timers.changed(db, key);
@@ -316,7 +316,9 @@ impl Keyspace {
         }
         let version = self.record_change(Effect::Flush, db, 0);
         self.events.cdc.database("flushdb", db);
-        if self.can_undo() || self.scans.regions.as_ref().is_some_and(|regions| !regions.recorder.is_muted) {
+        if self.can_undo()
+            || self.observers.regions.as_ref().is_some_and(|regions| !regions.recorder.is_muted)
+        {
             self.remove_all_undoably(db, version);
             self.timers.flushed(db);
             return self.signal_all(db, true);
@@ -324,16 +326,19 @@ impl Keyspace {
         self.settle_writes();
         let of_members = std::mem::take(&mut self.databases[db].member_expiries).into_indexes();
         let (table, expiries) = self.databases[db].take_contents();
-        of_members.into_iter().chain([expiries]).for_each(|index| self.scans.garbage.push_expiries(index));
+        of_members
+            .into_iter()
+            .chain([expiries])
+            .for_each(|index| self.observers.garbage.push_expiries(index));
         let table = Arc::new(table);
-        for scan in self.scans.all() {
+        for scan in self.observers.all() {
             scan.flushed(db, &table);
         }
-        self.scans.views.flushed(db, &table);
-        if let Some(history) = &mut self.scans.history {
+        self.observers.views.flushed(db, &table);
+        if let Some(history) = &mut self.observers.history {
             history.flushed(db, &table);
         }
-        self.scans.flushed.insert(&table);
+        self.observers.flushed.insert(&table);
         self.timers.flushed(db);
         self.signal_all(db, true);
         self.free_table_lazily(table);
@@ -365,11 +370,11 @@ impl Keyspace {
         self.timers.swapped(a, b, self.level().keeps_timers);
         self.swap_captures(a, b);
         [a, b].iter().for_each(|db| self.events.cdc.database("swapdb", *db));
-        for scan in self.scans.all() {
+        for scan in self.observers.all() {
             scan.swapped(a, b);
         }
-        self.scans.views.swapped(a, b);
-        if let Some(history) = &mut self.scans.history {
+        self.observers.views.swapped(a, b);
+        if let Some(history) = &mut self.observers.history {
             history.swapped(a, b);
         }
         self.signal_all(a, false);
@@ -414,7 +419,7 @@ impl Keyspace {
             let record = self.expiring(KeyId { hash, db, key: key.as_bytes() }, |keyspace| {
                 let record =
                     keyspace.databases[db].remove(hash, key.as_bytes()).expect("the key was just found");
-                keyspace.scans.save_old(db, hash, &record, ChangeKind::Removal);
+                keyspace.observers.save_old(db, hash, &record, ChangeKind::Removal);
                 record
             });
             // Date the removal to the key's last change: a WATCH that started after the expiry already saw the key as missing.

@@ -87,7 +87,7 @@ impl ContentDigest {
         Self {
             contents: Contents::new(scan),
             sum,
-            regions: keyspace.scans.regions.as_deref().map(Writer::new),
+            regions: keyspace.observers.regions.as_deref().map(Writer::new),
         }
     }
 
@@ -120,19 +120,19 @@ impl Keyspace {
     /// Starts a digest of the current state, covering everything that a later entry can observe. Aborts a digest in progress.
     pub fn content_digest_begin(&mut self) {
         self.content_digest_abort();
-        self.scans.digest = Some(Box::new(ContentDigest::new(self)));
+        self.observers.digest = Some(Box::new(ContentDigest::new(self)));
     }
 
     /// Hashes about `budget_bytes` more. Returns the digest when it is complete, and `None` before that or if none was started. All
     /// replicas get the same digest at the same index.
     pub fn content_digest_slice(&mut self, budget_bytes: usize) -> Option<u128> {
-        let digest = self.scans.digest.as_mut()?;
+        let digest = self.observers.digest.as_mut()?;
         let done = digest.slice(&self.databases, budget_bytes);
         let total = digest.sum.total;
         let tables = digest.contents.scan.take_finished();
         self.free_tables_lazily(tables);
         if done {
-            self.scans.digest = None;
+            self.observers.digest = None;
         }
         done.then_some(total)
     }
@@ -142,7 +142,7 @@ impl Keyspace {
     pub fn content_digest_backlog(&self) -> Option<usize> {
         /// What writes may leave to the one large value that is being hashed.
         const NEGLIGIBLE_BYTES: usize = 1 << 20;
-        let digest = self.scans.digest.as_ref()?;
+        let digest = self.observers.digest.as_ref()?;
         let scan = &digest.contents.scan;
         Some(scan.retained_bytes())
             .filter(|bytes| *bytes > NEGLIGIBLE_BYTES || scan.has_backlog() || digest.regions.is_some())
@@ -151,7 +151,7 @@ impl Keyspace {
     /// Whether the last applied entry has [`COMPARE_CONTENTS`].
     #[must_use]
     pub fn is_comparison_due(&self) -> bool {
-        self.scans.comparison_index == Some(self.meta.index)
+        self.observers.comparison_index == Some(self.meta.index)
     }
 
     /// An injected bug: appends to a string in database 0 without a trace in the running digest.
@@ -166,7 +166,7 @@ impl Keyspace {
 
     /// Aborts the digest in progress, if any.
     pub fn content_digest_abort(&mut self) {
-        if let Some(digest) = self.scans.digest.take() {
+        if let Some(digest) = self.observers.digest.take() {
             self.free_tables_lazily(digest.contents.scan.abort());
         }
     }

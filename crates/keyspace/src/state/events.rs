@@ -400,7 +400,7 @@ mod tests {
     fn only_what_is_wanted_is_collected() {
         let mut buffer =
             EventBuffer { notify_flags: NotifyFlags::parse("KEg").expect("known"), ..EventBuffer::default() };
-        let tell = |buffer: &mut EventBuffer| {
+        let emit = |buffer: &mut EventBuffer| {
             buffer.message(b"c", b"m", false);
             buffer.event(NotifyFlags::GENERIC, "del", 0, b"k");
             buffer.event(NotifyFlags::LIST, "lpush", 0, b"k");
@@ -408,11 +408,11 @@ mod tests {
             buffer.any_changed();
             buffer.take().len()
         };
-        assert_eq!(tell(&mut buffer), 0);
+        assert_eq!(emit(&mut buffer), 0);
         buffer.set_interest(Interest { messages: true, keys: false });
-        assert_eq!(tell(&mut buffer), 2, "the message and one event");
+        assert_eq!(emit(&mut buffer), 2, "the message and one event");
         buffer.set_interest(Interest { messages: false, keys: true });
-        assert_eq!(tell(&mut buffer), 2);
+        assert_eq!(emit(&mut buffer), 2);
     }
 
     #[test]

@@ -441,20 +441,20 @@ impl History {
 impl Keyspace {
     /// Configures the history and the read views. `keep_ms` of 0 turns the history off. `now_ms` is this node's time.
     pub fn set_history(&mut self, keep_ms: u64, bytes_max: usize, now_ms: u64) {
-        self.scans.views.bytes_max = bytes_max;
+        self.observers.views.bytes_max = bytes_max;
         let keep_ms =
-            if Arc::strong_count(&self.scans.views.holds) > 1 { keep_ms.max(HOLD_MS) } else { keep_ms };
+            if Arc::strong_count(&self.observers.views.holds) > 1 { keep_ms.max(HOLD_MS) } else { keep_ms };
         if keep_ms > 0 && !self.is_metadata_only() {
-            let history = self.scans.history.get_or_insert_with(|| {
+            let history = self.observers.history.get_or_insert_with(|| {
                 Box::new(History::new(self.databases.len(), self.meta.time_ms, self.meta.version))
             });
             history.expired_ms = now_ms.saturating_sub(keep_ms.saturating_add(KEEP_MARGIN_MS));
-        } else if let Some(history) = &mut self.scans.history {
+        } else if let Some(history) = &mut self.observers.history {
             // It is freed in slices.
             history.expired_ms = u64::MAX;
             if history.first_ms().is_none() {
-                self.scans.history = None;
-                self.scans.views.history_dropped();
+                self.observers.history = None;
+                self.observers.views.history_dropped();
             }
         }
     }
@@ -462,7 +462,7 @@ impl Keyspace {
     /// Tells the history the time of the next changes (R177).
     pub(crate) fn date_changes(&mut self, time_ms: u64, log_ms: u64) {
         self.settle_writes();
-        if let Some(history) = &mut self.scans.history {
+        if let Some(history) = &mut self.observers.history {
             // The changes of the current command already have the next version.
             history.begin_segment(time_ms, log_ms, self.meta.version + u64::from(self.changed));
         }
@@ -471,7 +471,7 @@ impl Keyspace {
     /// Makes [`Self::set_history`] keep a history until the result is dropped. A view of several logs opens from their histories.
     #[must_use]
     pub fn hold_history(&self) -> Arc<()> {
-        Arc::clone(&self.scans.views.holds)
+        Arc::clone(&self.observers.views.holds)
     }
 
     /// The earliest moment that the history can read, and the bytes that only the history retains.
@@ -482,7 +482,7 @@ impl Keyspace {
 
     /// The history, if it is on.
     pub(crate) fn history(&self) -> Option<&History> {
-        self.scans
+        self.observers
             .history
             .as_deref()
             .filter(|history| history.expired_ms != u64::MAX && !self.is_metadata_only())
@@ -490,19 +490,19 @@ impl Keyspace {
 
     /// Whether the history has changes that are older than `history-keep`.
     pub(super) fn has_expired_history(&self) -> bool {
-        self.scans.history.as_deref().is_some_and(History::has_expired)
+        self.observers.history.as_deref().is_some_and(History::has_expired)
     }
 
     /// Drops up to `max` of those changes, and fewer if they are large.
     pub(super) fn drop_expired_history(&mut self, max: usize) {
-        let bytes = |keyspace: &Self| keyspace.scans.history.as_ref().map_or(0, |history| history.bytes);
+        let bytes = |keyspace: &Self| keyspace.observers.history.as_ref().map_or(0, |history| history.bytes);
         let bytes_min = bytes(self).saturating_sub(max.saturating_mul(SLICE_BYTES_PER_CHANGE));
         for _ in 0..max {
             if !self.has_expired_history() || bytes(self) < bytes_min || !self.drop_oldest_change() {
                 break;
             }
         }
-        if let Some(history) = &mut self.scans.history {
+        if let Some(history) = &mut self.observers.history {
             let oldest = history.changes.get(0).map_or(u64::MAX, |change| change.version);
             while history.late.pop_front_if(|late| *late.versions.end() <= oldest).is_some() {}
         }
@@ -510,7 +510,7 @@ impl Keyspace {
 
     /// Returns false if the history is empty.
     pub(super) fn drop_oldest_change(&mut self) -> bool {
-        let Some(history) = self.scans.history.as_deref_mut() else { return false };
+        let Some(history) = self.observers.history.as_deref_mut() else { return false };
         let Some(first_ms) = history.first_ms() else { return false };
         history.complete_from_ms = history.complete_from_ms.max(first_ms);
         let first = history.first;
@@ -527,11 +527,11 @@ impl Keyspace {
         }
         history.first += 1;
         history.bytes -= change.bytes + change.value_bytes;
-        self.scans.views.inherit(&change);
-        match self.scans.views.holds(change.hash, key) {
-            true => self.scans.views.adopt(change.before.value, change.value_bytes),
+        self.observers.views.inherit(&change);
+        match self.observers.views.holds(change.hash, key) {
+            true => self.observers.views.adopt(change.before.value, change.value_bytes),
             false if matches!(change.before.value, Value::String(_)) => {}
-            false => self.scans.garbage.push_value(change.before.value, Some(change.value_bytes)),
+            false => self.observers.garbage.push_value(change.before.value, Some(change.value_bytes)),
         }
         true
     }

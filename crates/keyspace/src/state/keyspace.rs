@@ -84,7 +84,7 @@ pub struct Keyspace {
     /// The hash of the first key of the command that is being applied.
     pub(crate) known_hash: KnownHash,
     /// The snapshot, the digest, the undo log and the PSYNC journal, where active.
-    pub(crate) scans: Scans,
+    pub(crate) observers: Observers,
     /// The most memory that the results of one parallel run have taken; not replicated.
     pub(crate) speculation_peak: usize,
     /// The index of an entry, and the bytes that COPY has copied in it; not replicated.
@@ -210,7 +210,7 @@ pub struct DatabaseStats {
 /// Everything that needs the old value of a record before it changes: the snapshot scans, the undo log, the PSYNC journal, the read views,
 /// the history, and the state of an active-active region.
 #[derive(Debug, Default)]
-pub(crate) struct Scans {
+pub(crate) struct Observers {
     pub(crate) snapshot: Option<Box<Snapshot>>,
     pub(crate) digest: Option<Box<ContentDigest>>,
     /// The index of the last entry that asked the replicas to compare their contents.
@@ -227,7 +227,7 @@ pub(crate) struct Scans {
     pub(super) garbage: LazyFree,
 }
 
-impl Scans {
+impl Observers {
     pub(super) fn all(&mut self) -> impl Iterator<Item = &mut SnapshotScan> {
         let snapshot = self.snapshot.as_mut().map(|snapshot| &mut snapshot.contents.scan);
         let digest = self.digest.as_mut().map(|digest| &mut digest.contents.scan);
@@ -270,15 +270,15 @@ impl Scans {
         if kind != ChangeKind::Expiry {
             self.track_write(db, hash, record.key.as_bytes(), Some(record), kind);
         }
-        let goes = kind == ChangeKind::Removal;
+        let is_removed = kind == ChangeKind::Removal;
         if let Some(undo) = &mut self.undo {
             undo.save_old(db, hash, record);
         }
         if let Some(journal) = &mut self.journal {
-            journal.save_old(db, record, goes);
+            journal.save_old(db, record, is_removed);
         }
         if let Some(regions) = &mut self.regions {
-            regions.save_old(db, hash, record, goes);
+            regions.save_old(db, hash, record, is_removed);
         }
     }
 
@@ -321,7 +321,7 @@ impl Keyspace {
             displaced: Vec::new(),
             due_calls: DueCalls::default(),
             known_hash: KnownHash::default(),
-            scans: Scans::default(),
+            observers: Observers::default(),
             speculation_peak: 0,
             copied: (0, 0),
             written: None,
@@ -695,11 +695,11 @@ impl Keyspace {
         let wanted = usize::from(wanted);
         if self.databases.iter().skip(wanted).all(|database| database.table.is_empty()) {
             self.databases.resize_with(wanted, Database::new);
-            for scan in self.scans.all() {
+            for scan in self.observers.all() {
                 scan.resized(wanted);
             }
-            self.scans.views.resized(wanted);
-            if let Some(history) = self.scans.history.as_mut().filter(|h| h.generations.len() != wanted) {
+            self.observers.views.resized(wanted);
+            if let Some(history) = self.observers.history.as_mut().filter(|h| h.generations.len() != wanted) {
                 history.resized(wanted);
             }
         }
@@ -751,8 +751,9 @@ impl Keyspace {
         self.save_library(name);
         self.note_config_change();
         // All shards have the same libraries, so only shard 0 writes them to the PSYNC journal.
-        let is_told = self.shard() == 0 && (library.is_some() || self.scripts.libraries.contains_key(name));
-        match (self.journal().filter(|_| is_told), &library) {
+        let is_propagated =
+            self.shard() == 0 && (library.is_some() || self.scripts.libraries.contains_key(name));
+        match (self.journal().filter(|_| is_propagated), &library) {
             (Some(journal), Some(new)) => journal.line(0, &[b"FUNCTION", b"LOAD", b"REPLACE", &new.code]),
             (Some(journal), None) => journal.line(0, &[b"FUNCTION", b"DELETE", name.as_bytes()]),
             (None, _) => {}

@@ -209,32 +209,32 @@ impl LazyFree {
 impl Keyspace {
     /// Frees about `items_max` deleted keys and elements. Returns true if more are left.
     pub fn free_garbage(&mut self, items_max: usize) -> bool {
-        self.scans.flushed.count(items_max.saturating_mul(16), usize::MAX);
+        self.observers.flushed.count(items_max.saturating_mul(16), usize::MAX);
         self.drop_expired_history(items_max);
         self.close_dropped_views();
         self.enforce_history_limit();
-        if !self.scans.views.free(items_max, usize::MAX) {
-            self.scans.garbage.free(items_max, usize::MAX);
+        if !self.observers.views.free(items_max, usize::MAX) {
+            self.observers.garbage.free(items_max, usize::MAX);
         }
-        self.counters.freed(std::mem::take(&mut self.scans.garbage.queue.freed));
+        self.counters.freed(std::mem::take(&mut self.observers.garbage.queue.freed));
         self.has_garbage()
     }
 
     /// Whether anything waits for [`Keyspace::free_garbage`].
     #[must_use]
     pub fn has_garbage(&self) -> bool {
-        !self.scans.garbage.queue.is_empty()
-            || self.scans.garbage.queue.freed > 0
-            || self.scans.views.has_garbage()
-            || self.scans.flushed.is_counting()
+        !self.observers.garbage.queue.is_empty()
+            || self.observers.garbage.queue.freed > 0
+            || self.observers.views.has_garbage()
+            || self.observers.flushed.is_counting()
             || self.has_expired_history()
-            || self.scans.excess_bytes() > 0
+            || self.observers.excess_bytes() > 0
     }
 
     /// Whether deleted data waits of which [`Keyspace::retained`] may lack a part. Writes do not increase the uncounted memory meanwhile.
     #[must_use]
     pub fn has_uncounted_garbage(&self) -> bool {
-        self.scans.garbage.has_uncounted || self.scans.flushed.is_counting()
+        self.observers.garbage.has_uncounted || self.observers.flushed.is_counting()
     }
 
     /// How many keys and large values wait for [`Keyspace::free_garbage`].
@@ -244,7 +244,7 @@ impl Keyspace {
             Garbage::Table(table) => table.len(),
             Garbage::ExpiryIndex(_) | Garbage::Histories(_) => 0,
         };
-        let queue = &self.scans.garbage.queue;
+        let queue = &self.observers.garbage.queue;
         queue.values + queue.garbage.iter().map(len).sum::<usize>()
     }
 
@@ -255,21 +255,21 @@ impl Keyspace {
 
     /// Called when one holder of a flushed table no longer needs it.
     pub(super) fn free_table_lazily(&mut self, table: Arc<Table>) {
-        let scans = self.scans.all().filter(|scan| scan.holds_table(&table)).count();
-        let size = self.scans.flushed.release(&table, scans);
+        let scans = self.observers.all().filter(|scan| scan.holds_table(&table)).count();
+        let size = self.observers.flushed.release(&table, scans);
         if let Some(table) = Arc::into_inner(table) {
             // A closed view may share nodes with the table, and does not count them.
-            self.scans.views.free(usize::MAX, usize::MAX);
-            self.scans.garbage.push_table(table, size);
+            self.observers.views.free(usize::MAX, usize::MAX);
+            self.observers.garbage.push_table(table, size);
         }
     }
 
     pub(crate) fn discard_state(&mut self, state: MergeState) {
         let bytes = state.keys.bytes();
         // Its large base values are not part of that figure.
-        self.scans.garbage.has_uncounted = true;
-        self.scans.garbage.push(Garbage::Histories(state.keys.buckets), bytes);
-        if let Some(regions) = &mut self.scans.regions {
+        self.observers.garbage.has_uncounted = true;
+        self.observers.garbage.push(Garbage::Histories(state.keys.buckets), bytes);
+        if let Some(regions) = &mut self.observers.regions {
             regions.bases.all_changed();
         }
     }
@@ -278,7 +278,7 @@ impl Keyspace {
     #[inline]
     pub(crate) fn free_lazily(&mut self, value: Value) {
         if !matches!(value, Value::String(_)) && self.write_set.is_none() {
-            self.scans.garbage.push_value(value, None);
+            self.observers.garbage.push_value(value, None);
         }
     }
 }

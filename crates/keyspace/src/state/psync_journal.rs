@@ -73,11 +73,11 @@ pub(crate) fn is_quorate_only(value: &Value) -> bool {
 }
 
 impl Journal {
-    /// Called before a record changes or, with `goes`, loses its value.
-    pub(super) fn save_old(&mut self, db: usize, record: &Record, goes: bool) {
+    /// Called before a record changes or, with `is_removed`, loses its value.
+    pub(super) fn save_old(&mut self, db: usize, record: &Record, is_removed: bool) {
         let changes_by_itself =
             matches!(record.value, Value::Stream(_)) || record.value.expirations().is_some();
-        let is_needed = self.keeps_values || !goes && changes_by_itself;
+        let is_needed = self.keeps_values || !is_removed && changes_by_itself;
         let before = self.touched.entry((db, record.key.as_bytes().into())).or_insert_with(|| OldKey {
             existed: true,
             expiry_ms: record.expire_at_ms(),
@@ -85,7 +85,7 @@ impl Journal {
             is_replaced: false,
             value: is_needed.then(|| record.value.clone()),
         });
-        before.is_replaced |= goes;
+        before.is_replaced |= is_removed;
     }
 
     /// Called when a key is created.

@@ -390,8 +390,8 @@ impl Keyspace {
             return Err(LACKS_LOG);
         }
         self.close_dropped_views();
-        self.scans.views.waiting.retain(|handle| handle.strong_count() > 0);
-        if self.scans.views.open.len() + self.scans.views.waiting.len() >= VIEWS_MAX {
+        self.observers.views.waiting.retain(|handle| handle.strong_count() > 0);
+        if self.observers.views.open.len() + self.observers.views.waiting.len() >= VIEWS_MAX {
             return Err(TOO_MANY);
         }
         let time_ms = Arc::new(past_ms.unwrap_or(self.meta.time_ms));
@@ -404,9 +404,9 @@ impl Keyspace {
             };
             let sections = databases_at(history, past_ms).into_iter().map(section).collect();
             let view = self.new_view(handle, cut, sections);
-            self.scans.views.open.push(view);
+            self.observers.views.open.push(view);
         } else {
-            self.scans.views.waiting.push(handle);
+            self.observers.views.waiting.push(handle);
             if is_injected(Bug::SnapshotOpensWithinMoment) {
                 self.open_waiting_views();
             }
@@ -417,12 +417,12 @@ impl Keyspace {
     /// Called before the log time advances.
     #[cold]
     pub(crate) fn open_waiting_views(&mut self) {
-        for handle in std::mem::take(&mut self.scans.views.waiting) {
+        for handle in std::mem::take(&mut self.observers.views.waiting) {
             let section = |db| Section::new(Source::Database(db), None, Some(self.live_keys(db)));
             let sections = (0..self.databases()).map(section).collect();
             let cut = Cut { time_ms: self.meta.time_ms, version: self.meta.version, late: &VecDeque::new() };
             let view = self.new_view(handle, cut, sections);
-            self.scans.views.open.push(view);
+            self.observers.views.open.push(view);
         }
     }
 
@@ -434,7 +434,7 @@ impl Keyspace {
             }
         }
         let (Cut { time_ms, version, .. }, late) = (cut, cut.late_commits());
-        let (shared, charged_before) = (BTreeMap::new(), self.scans.views.charged);
+        let (shared, charged_before) = (BTreeMap::new(), self.observers.views.charged);
         View { handle, time_ms, version, late, sections, section_of, shared, charged_before }
     }
 
@@ -468,7 +468,7 @@ impl Keyspace {
     /// The number of open views, and the bytes that only they retain.
     #[must_use]
     pub fn view_usage(&self) -> (usize, usize) {
-        (self.scans.views.open.len(), self.retained().views)
+        (self.observers.views.open.len(), self.retained().views)
     }
 
     /// The databases of a view, in order. TOOOLD if the view is no longer kept (R182).
@@ -486,13 +486,17 @@ impl Keyspace {
             });
             return Ok(databases.collect());
         }
-        let view =
-            self.scans.views.open.iter().find(|view| view.handle.as_ptr() == Arc::as_ptr(&handle.time_ms));
+        let view = self
+            .observers
+            .views
+            .open
+            .iter()
+            .find(|view| view.handle.as_ptr() == Arc::as_ptr(&handle.time_ms));
         let view = view.filter(|_| !self.is_metadata_only()).ok_or(TOO_OLD)?;
         let databases = view.sections.iter().map(|section| ViewDatabase {
             current: self.table_of(&section.source),
             section: Some(section),
-            past: self.scans.history.as_deref().zip(section.generation),
+            past: self.observers.history.as_deref().zip(section.generation),
             cut: view.cut(),
             time_ms,
         });
@@ -500,14 +504,14 @@ impl Keyspace {
     }
 
     pub(super) fn close_dropped_views(&mut self) {
-        while let Some(position) = self.scans.views.dropped() {
+        while let Some(position) = self.observers.views.dropped() {
             self.close_view(position);
         }
     }
 
     /// Closes a view, and queues its records for freeing. Returns false if there is none at this position.
     pub(super) fn close_view(&mut self, position: usize) -> bool {
-        let views = &mut self.scans.views;
+        let views = &mut self.observers.views;
         if position >= views.open.len() {
             return false;
         }
@@ -516,7 +520,9 @@ impl Keyspace {
         let saved = view.sections.iter_mut().filter_map(|section| section.saved.take());
         views.garbage.garbage.extend(saved.map(|saved| Garbage::Table(*saved)));
         if views.open.is_empty() {
-            self.scans.garbage.append(std::mem::take(&mut views.garbage), std::mem::take(&mut views.bytes));
+            self.observers
+                .garbage
+                .append(std::mem::take(&mut views.garbage), std::mem::take(&mut views.bytes));
         }
         for section in view.sections {
             if let Source::Flushed(table) = section.source {

@@ -88,7 +88,7 @@ impl UndoLog {
 impl Keyspace {
     /// Starts the undo log for one element.
     pub(crate) fn begin_undo(&mut self) {
-        assert!(self.scans.undo.is_none(), "only one undo log is active at a time");
+        assert!(self.observers.undo.is_none(), "only one undo log is active at a time");
         // Pending CDC changes belong to earlier elements.
         self.flush_captures();
         self.record_changes();
@@ -98,7 +98,7 @@ impl Keyspace {
         self.scripts.begin_undo();
         self.meta.leases.begin_undo();
         self.meta.sessions.begin_undo();
-        self.scans.undo = Some(Box::new(UndoLog {
+        self.observers.undo = Some(Box::new(UndoLog {
             rerouted: Arc::default(),
             has_all_keys: false,
             changes: Vec::new(),
@@ -107,8 +107,8 @@ impl Keyspace {
             effects: self.effects,
             users: Arc::clone(&self.meta.users),
             metadata: None,
-            scans: self.scans.marks(),
-            history: self.scans.history.as_ref().map_or(0, |history| history.next()),
+            scans: self.observers.marks(),
+            history: self.observers.history.as_ref().map_or(0, |history| history.next()),
             work: self.blocked.mark(),
             timers: self.timers.all_changed().clone(),
             added_jobs: self.timers.owners.added.clone(),
@@ -119,28 +119,28 @@ impl Keyspace {
     /// As [`Self::begin_undo`], in the only shard while nothing is locked. Commands on whole databases run, and can be undone.
     pub(crate) fn begin_undo_of_all_keys(&mut self) {
         self.begin_undo();
-        if let Some(undo) = &mut self.scans.undo {
+        if let Some(undo) = &mut self.observers.undo {
             undo.has_all_keys = true;
         }
     }
 
     /// Whether the undo log was started by [`Self::begin_undo_of_all_keys`].
     pub(crate) fn undoes_all_keys(&self) -> bool {
-        self.scans.undo.as_ref().is_some_and(|undo| undo.has_all_keys)
+        self.observers.undo.as_ref().is_some_and(|undo| undo.has_all_keys)
     }
 
     /// A shared flag that is set as soon as the element accesses a key that is locked or in another shard.
     pub(crate) fn rerouted(&self) -> Arc<AtomicBool> {
-        self.scans.undo.as_ref().map(|undo| Arc::clone(&undo.rerouted)).unwrap_or_default()
+        self.observers.undo.as_ref().map(|undo| Arc::clone(&undo.rerouted)).unwrap_or_default()
     }
 
     /// Whether an undo log is active. The running command is then restricted to changes that can be rolled back.
     pub(crate) fn can_undo(&self) -> bool {
-        self.scans.undo.is_some()
+        self.observers.undo.is_some()
     }
 
     pub(crate) fn has_rerouted(&self) -> bool {
-        self.scans.undo.as_ref().is_some_and(|undo| undo.rerouted.load(Relaxed))
+        self.observers.undo.as_ref().is_some_and(|undo| undo.rerouted.load(Relaxed))
     }
 
     /// Marks the running element for rollback and rerouting.
@@ -150,7 +150,7 @@ impl Keyspace {
 
     /// Ends the undo log and keeps the changes.
     pub(crate) fn end_undo(&mut self) {
-        let Some(undo) = self.scans.undo.take() else { return };
+        let Some(undo) = self.observers.undo.take() else { return };
         self.scripts.end_undo(false);
         self.meta.leases.end_undo(false);
         self.meta.sessions.end_undo(false);
@@ -164,7 +164,7 @@ impl Keyspace {
         if is_injected(Bug::ReroutedScriptKeepsWrites) {
             return self.end_undo();
         }
-        let Some(undo) = self.scans.undo.take() else { return };
+        let Some(undo) = self.observers.undo.take() else { return };
         for before in undo.changes.into_iter().rev() {
             self.undo_change(before);
         }
@@ -180,14 +180,14 @@ impl Keyspace {
         }
         (self.meta.version, self.meta.last_token) = (undo.version, undo.last_token);
         (self.effects, self.changed) = (undo.effects, false);
-        self.scans.rollback_to(undo.scans);
-        if let Some(history) = &mut self.scans.history {
+        self.observers.rollback_to(undo.scans);
+        if let Some(history) = &mut self.observers.history {
             history.rollback_to(undo.history);
         }
-        if let Some(journal) = &mut self.scans.journal {
+        if let Some(journal) = &mut self.observers.journal {
             journal.undo();
         }
-        if let Some(regions) = &mut self.scans.regions {
+        if let Some(regions) = &mut self.observers.regions {
             regions.recorder = Default::default();
         }
         self.blocked.rollback_to(undo.work);
@@ -217,9 +217,9 @@ impl Keyspace {
             UndoRecord::Swap(both) => {
                 let (a, b) = (both[0].0, both[1].0);
                 self.databases.swap(a, b);
-                self.scans.all().for_each(|scan| scan.swapped(a, b));
-                self.scans.views.swapped(a, b);
-                if let Some(history) = &mut self.scans.history {
+                self.observers.all().for_each(|scan| scan.swapped(a, b));
+                self.observers.views.swapped(a, b);
+                if let Some(history) = &mut self.observers.history {
                     history.undo_swap(a, b);
                 }
                 for (db, watch_versions, version) in *both {
@@ -236,30 +236,30 @@ impl Keyspace {
         }
     }
 
-    /// Records for WATCH that a key was created or deleted. `came` is the key if it was created.
+    /// Records for WATCH that a key was created or deleted. `created_key` is the key if it was created.
     pub(super) fn record_existence_change(
         &mut self,
         db: usize,
         hash: u64,
-        came: Option<&[u8]>,
+        created_key: Option<&[u8]>,
         version: u64,
     ) {
-        if let Some(undo) = &mut self.scans.undo {
+        if let Some(undo) = &mut self.observers.undo {
             let last = self.databases[db].watch_versions.last(hash);
             undo.changes.push(UndoRecord::WatchVersion { db, hash, version: last });
-            undo.changes.extend(came.map(|key| UndoRecord::Missing { db, hash, key: Key::new(key) }));
+            undo.changes.extend(created_key.map(|key| UndoRecord::Missing { db, hash, key: Key::new(key) }));
         }
-        if let (Some(journal), Some(key)) = (&mut self.scans.journal, came) {
+        if let (Some(journal), Some(key)) = (&mut self.observers.journal, created_key) {
             journal.key_created(db, key);
         }
-        if let (Some(history), Some(key)) = (&mut self.scans.history, came) {
+        if let (Some(history), Some(key)) = (&mut self.observers.history, created_key) {
             history.key_created(db, hash, key);
         }
-        if let (Some(regions), Some(key)) = (&mut self.scans.regions, came) {
+        if let (Some(regions), Some(key)) = (&mut self.observers.regions, created_key) {
             regions.key_created(db, hash, key);
         }
-        if let Some(key) = came.filter(|_| !self.scans.is_idle()) {
-            self.scans.track_write(db, hash, key, None, ChangeKind::Removal);
+        if let Some(key) = created_key.filter(|_| !self.observers.is_idle()) {
+            self.observers.track_write(db, hash, key, None, ChangeKind::Removal);
         }
         // A workspace and a scratch keyspace do not check WATCH.
         if self.access_set.is_none() && self.write_set.is_none() {
@@ -273,7 +273,7 @@ impl Keyspace {
             self.databases[db].table.iter_from(0).map(|(hash, record)| (hash, record.key.clone())).collect();
         for (hash, key) in keys {
             let Some(record) = self.databases[db].remove(hash, key.as_bytes()) else { continue };
-            self.scans.save_old(db, hash, &record, ChangeKind::Removal);
+            self.observers.save_old(db, hash, &record, ChangeKind::Removal);
             self.record_existence_change(db, hash, None, version);
             self.free_lazily(record.value);
         }
@@ -292,7 +292,7 @@ impl Keyspace {
 
     /// Called before two databases are swapped.
     pub(super) fn save_for_swap(&mut self, a: usize, b: usize) {
-        if let Some(undo) = &mut self.scans.undo {
+        if let Some(undo) = &mut self.observers.undo {
             let before = [a, b].map(|db| {
                 let database = &mut self.databases[db];
                 database.watch_versions.share();
@@ -304,7 +304,7 @@ impl Keyspace {
 
     /// Called before a library of functions changes.
     pub(super) fn save_library(&mut self, name: &str) {
-        if let Some(undo) = &mut self.scans.undo {
+        if let Some(undo) = &mut self.observers.undo {
             let library = self.scripts.libraries.get(name).cloned();
             undo.changes.push(UndoRecord::Library { name: name.to_owned(), library });
         }
@@ -312,7 +312,7 @@ impl Keyspace {
 
     /// Called before a setting changes.
     pub(super) fn save_metadata(&mut self) {
-        if let Some(undo) = &mut self.scans.undo {
+        if let Some(undo) = &mut self.observers.undo {
             undo.metadata.get_or_insert_with(|| self.meta.metadata.clone());
         }
     }

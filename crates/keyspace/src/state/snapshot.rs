@@ -143,7 +143,7 @@ impl Snapshot {
             watch_versions,
             blocked,
             next_blocked: next_waiter,
-            regions: keyspace.scans.regions.as_deref().map(regions::snapshot::Writer::new),
+            regions: keyspace.observers.regions.as_deref().map(regions::snapshot::Writer::new),
             checksum: Xxh3::new(),
             records: 0,
         }
@@ -203,17 +203,17 @@ impl Keyspace {
     pub fn snapshot_begin(&mut self) {
         self.snapshot_abort();
         self.databases.iter_mut().for_each(|database| database.watch_versions.share());
-        self.scans.snapshot = Some(Box::new(Snapshot::new(self)));
+        self.observers.snapshot = Some(Box::new(Snapshot::new(self)));
     }
 
     /// Appends about `budget_bytes` more of the snapshot to `out`. Returns true when it is complete, or if none was started.
     pub fn snapshot_slice(&mut self, out: &mut Vec<u8>, budget_bytes: usize) -> bool {
-        let Some(snapshot) = &mut self.scans.snapshot else { return true };
+        let Some(snapshot) = &mut self.observers.snapshot else { return true };
         let done = snapshot.slice(&self.databases, out, budget_bytes);
         let tables = snapshot.contents.scan.take_finished();
         self.free_tables_lazily(tables);
         if done {
-            self.scans.snapshot = None;
+            self.observers.snapshot = None;
         }
         done
     }
@@ -229,7 +229,7 @@ impl Keyspace {
 
     /// Aborts the snapshot in progress, if any.
     pub fn snapshot_abort(&mut self) {
-        if let Some(snapshot) = self.scans.snapshot.take() {
+        if let Some(snapshot) = self.observers.snapshot.take() {
             self.free_tables_lazily(snapshot.contents.scan.abort());
         }
     }
@@ -237,7 +237,7 @@ impl Keyspace {
     /// Whether a snapshot is in progress.
     #[must_use]
     pub fn snapshot_in_progress(&self) -> bool {
-        self.scans.snapshot.is_some()
+        self.observers.snapshot.is_some()
     }
 }
 

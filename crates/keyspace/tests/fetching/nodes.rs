@@ -51,7 +51,7 @@ impl Host for AllNodes {
 pub(crate) struct Nodes {
     pub(crate) keyspace: Keyspace,
     other: Keyspace,
-    everybody: AllNodes,
+    all_nodes: AllNodes,
     level: u16,
 }
 
@@ -62,26 +62,26 @@ impl Nodes {
 
     pub(crate) fn at_level(level: u16) -> Self {
         let (keyspace, other) = (Keyspace::new(16), Keyspace::new(16));
-        let mut nodes = Self { keyspace, other, everybody: AllNodes::default(), level };
+        let mut nodes = Self { keyspace, other, all_nodes: AllNodes::default(), level };
         nodes.raw(1, &[b"\0bootstrap", &[5; 16], &[7; 16]]);
         nodes
     }
 
     /// What is seen, by whomever, when a client of a node sends a command.
     pub(crate) fn run(&mut self, node: u64, client: &str, line: &str) -> Vec<String> {
-        client.clone_into(&mut self.everybody.client);
+        client.clone_into(&mut self.all_nodes.client);
         self.apply(node, &line.split(' ').map(str::as_bytes).collect::<Vec<_>>())
     }
 
     pub(crate) fn raw(&mut self, node: u64, args: &[&[u8]]) -> Vec<String> {
-        "raw".clone_into(&mut self.everybody.client);
+        "raw".clone_into(&mut self.all_nodes.client);
         self.apply(node, args)
     }
 
     /// Notifies a node that data is ready for one of its blocked clients.
     pub(crate) fn call(&mut self, node: u64, waiter: BlockedId) {
         assert_eq!(waiter.node, node);
-        self.everybody.fetch_needed(waiter);
+        self.all_nodes.fetch_needed(waiter);
     }
 
     /// Whom a node finds waiting beside something that others have left. Each of two nodes has a replica of its own.
@@ -93,9 +93,9 @@ impl Nodes {
 
     /// A node fetches what is there for its clients.
     pub(crate) fn fetch(&mut self, node: u64) -> Vec<String> {
-        let called = std::mem::take(&mut self.everybody.called);
+        let called = std::mem::take(&mut self.all_nodes.called);
         let (own, others) = called.into_iter().partition(|waiter| waiter.node == node);
-        self.everybody.called = others;
+        self.all_nodes.called = others;
         let fetch = |waiter: BlockedId| self.raw(node, &[b"\0fetch", &waiter.to_bytes()]);
         let seen = own.into_iter().flat_map(fetch);
         seen.filter(|line| !line.starts_with("raw: ")).collect()
@@ -115,11 +115,11 @@ impl Nodes {
             gateway_seq: self.keyspace.gateway_cursor(node).map_or(1, |origin| origin.seq + 1),
             ..Header::default()
         });
-        let applied = self.keyspace.apply(index, TERM, &payload, &mut self.everybody);
+        let applied = self.keyspace.apply(index, TERM, &payload, &mut self.all_nodes);
         assert_eq!(applied.outcome, Outcome::Applied);
         self.other.apply(index, TERM, &payload, &mut NoHost);
         self.check();
-        let seen = std::mem::take(&mut self.everybody.seen);
+        let seen = std::mem::take(&mut self.all_nodes.seen);
         seen.into_iter().map(|(client, reply)| format!("{client}: {}", describe(&reply))).collect()
     }
 

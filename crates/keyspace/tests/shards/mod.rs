@@ -38,12 +38,12 @@ pub(crate) fn steps(lines: &[&str]) -> Vec<u8> {
 
 /// What became of each element of a batch: its reply, or `stopped` or `strayed`; then replies to commands that had waited.
 #[derive(Default)]
-struct Told {
+struct Reported {
     replies: Vec<Vec<u8>>,
     served: Vec<Vec<u8>>,
 }
 
-impl Told {
+impl Reported {
     fn at(&mut self, n: usize) -> &mut Vec<u8> {
         self.replies.resize(self.replies.len().max(n + 1), Vec::new());
         &mut self.replies[n]
@@ -59,7 +59,7 @@ impl Told {
     }
 }
 
-impl Host for Told {
+impl Host for Reported {
     fn reply(&mut self, n: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
         run(&mut Reply::new(self.at(n), Protocol::Resp2));
     }
@@ -124,11 +124,11 @@ impl Shard {
     /// What became of the elements of a batch; `None` if it was passed over.
     pub(crate) fn apply(&mut self, header: &Header, batch: BatchBuilder) -> Option<Vec<String>> {
         let payload = batch.finish(header);
-        let (index, mut told) = (self.keyspace.index() + 1, Told::default());
-        let applied = self.keyspace.apply(index, TERM, &payload, &mut told);
+        let (index, mut reported) = (self.keyspace.index() + 1, Reported::default());
+        let applied = self.keyspace.apply(index, TERM, &payload, &mut reported);
         assert_eq!(applied, self.twin.apply(index, TERM, &payload, &mut NoHost));
         assert_eq!(self.keyspace.digest(), self.twin.digest(), "replicas differ after entry {index}");
-        (applied.outcome == Outcome::Applied).then(|| told.texts())
+        (applied.outcome == Outcome::Applied).then(|| reported.texts())
     }
 
     /// The second replica loses all that is not in a snapshot.
@@ -164,7 +164,7 @@ impl Shard {
     }
 
     /// Locks keys for a transaction whose first attempt was at the start time.
-    pub(crate) fn hold(&mut self, tid: TxnId, keys: &[&str]) -> String {
+    pub(crate) fn prepare(&mut self, tid: TxnId, keys: &[&str]) -> String {
         let words = [&b"0"[..], b"0", b"0"].into_iter().chain(keys.iter().map(|key| key.as_bytes()));
         self.run_line(drive("hold", tid, &words.collect::<Vec<_>>()))
     }

@@ -18,12 +18,12 @@ const NODES: usize = 3;
 /// The recipient of the reply to a message.
 #[derive(Clone, Debug)]
 enum For {
-    Nobody,
+    Ignored,
     /// The gateway node, which asked a shard to lock keys.
-    Hold(usize),
-    Verdict,
+    Prepare(usize),
+    CommitRecord,
     /// The gateway node, which has not learnt the outcome of the commit.
-    Fate,
+    Status,
     /// The leader of a shard with an overdue lock.
     Holder(usize),
     /// The leader of the coordinator shard, which completes committed transactions.
@@ -40,11 +40,11 @@ struct Message {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Idle,
-    Holding,
+    Preparing,
     Asked,
-    Unsure,
+    InDoubt,
     /// The outcome reported to the client.
-    Told(bool),
+    Reported(bool),
     /// Its node is dead.
     Lost,
 }
@@ -168,12 +168,12 @@ impl World {
         for message in &messages {
             batch.command(0, &message.line.iter().map(Vec::as_slice).collect::<Vec<_>>());
         }
-        let told = shard.apply(&header, batch.clone());
+        let reported = shard.apply(&header, batch.clone());
         if self.random.below(4) == 0 {
             assert_eq!(shard.apply(&header, batch), None, "{:?}", Outcome::OutOfSequence);
         }
         if !is_ghost {
-            self.answers.extend(messages.into_iter().zip(told.expect("the next batch")));
+            self.answers.extend(messages.into_iter().zip(reported.expect("the next batch")));
         }
     }
 
@@ -186,45 +186,52 @@ impl World {
         let (Message { tid, whom, .. }, answer) = self.answers.swap_remove(at);
         let is_lost = !self.is_calm && self.below(10) == 0;
         match whom {
-            For::Nobody => {}
+            For::Ignored => {}
             For::Holder(shard) if answer == "+VOID" => {
-                self.drive(10 + (NODES + shard) as u64, shard, "part", tid, &[b"0", b""], For::Nobody);
+                self.drive(10 + (NODES + shard) as u64, shard, "part", tid, &[b"0", b""], For::Ignored);
             }
             For::Holder(_) => {}
             For::Home(home, shard) => {
                 let word = shard.to_string();
-                self.drive(10 + (NODES + home) as u64, home, "settled", tid, &[word.as_bytes()], For::Nobody);
+                self.drive(
+                    10 + (NODES + home) as u64,
+                    home,
+                    "settled",
+                    tid,
+                    &[word.as_bytes()],
+                    For::Ignored,
+                );
             }
-            For::Hold(_) | For::Verdict | For::Fate => {
+            For::Prepare(_) | For::CommitRecord | For::Status => {
                 if let Some(at) = self.transactions.iter().position(|t| t.tid == tid) {
-                    self.tell(at, &whom, &answer, is_lost);
+                    self.on_reply(at, &whom, &answer, is_lost);
                 }
             }
         }
     }
 
     /// Delivers a reply to the gateway node.
-    fn tell(&mut self, at: usize, whom: &For, answer: &str, is_lost: bool) {
+    fn on_reply(&mut self, at: usize, whom: &For, answer: &str, is_lost: bool) {
         let transaction = &mut self.transactions[at];
         let (tid, home) = (transaction.tid, transaction.places[0].0);
         match (whom, transaction.phase) {
-            (For::Hold(_), Phase::Holding) if is_lost => {}
-            (For::Hold(shard), Phase::Holding) if answer == "+HELD" => {
+            (For::Prepare(_), Phase::Preparing) if is_lost => {}
+            (For::Prepare(shard), Phase::Preparing) if answer == "+HELD" => {
                 transaction.held.push(*shard);
                 if transaction.held.len() == transaction.places.len() {
                     transaction.phase = Phase::Asked;
                     self.ask(at);
                 }
             }
-            (For::Hold(_), Phase::Holding) => self.let_go(at),
-            (For::Verdict, Phase::Asked) | (For::Fate, Phase::Unsure) if is_lost => {
-                transaction.phase = Phase::Unsure;
+            (For::Prepare(_), Phase::Preparing) => self.let_go(at),
+            (For::CommitRecord, Phase::Asked) | (For::Status, Phase::InDoubt) if is_lost => {
+                transaction.phase = Phase::InDoubt;
             }
-            (For::Verdict, Phase::Asked) | (For::Fate, Phase::Unsure) if answer == "+DONE" => {
-                transaction.phase = Phase::Told(true);
-                self.drive(tid.node, home, "settled", tid, &[], For::Nobody);
+            (For::CommitRecord, Phase::Asked) | (For::Status, Phase::InDoubt) if answer == "+DONE" => {
+                transaction.phase = Phase::Reported(true);
+                self.drive(tid.node, home, "settled", tid, &[], For::Ignored);
             }
-            (For::Verdict, Phase::Asked) | (For::Fate, Phase::Unsure) => self.let_go(at),
+            (For::CommitRecord, Phase::Asked) | (For::Status, Phase::InDoubt) => self.let_go(at),
             _ => {}
         }
     }
@@ -247,17 +254,17 @@ impl World {
             words.extend([shard.to_string().into_bytes(), self.part_of(at, i)]);
         }
         let words: Vec<_> = words.iter().map(Vec::as_slice).collect();
-        self.drive(tid.node, places[0].0, "verdict", tid, &words, For::Verdict);
+        self.drive(tid.node, places[0].0, "verdict", tid, &words, For::CommitRecord);
     }
 
     /// It certainly has not happened, and is tried again.
     fn let_go(&mut self, at: usize) {
         let (tid, places) = (self.transactions[at].tid, self.transactions[at].places.clone());
         for (shard, _) in places {
-            self.drive(tid.node, shard, "part", tid, &[b"0", b""], For::Nobody);
+            self.drive(tid.node, shard, "part", tid, &[b"0", b""], For::Ignored);
         }
         let is_last = self.transactions[at].tries == TRIES;
-        self.transactions[at].phase = if is_last { Phase::Told(false) } else { Phase::Idle };
+        self.transactions[at].phase = if is_last { Phase::Reported(false) } else { Phase::Idle };
     }
 
     /// Starts a transfer.
@@ -275,19 +282,20 @@ impl World {
 
     /// A gateway node retries, queries the outcome of its transaction, or times out.
     fn go_on(&mut self) {
-        let open =
-            |t: &&usize| matches!(self.transactions[**t].phase, Phase::Idle | Phase::Holding | Phase::Unsure);
+        let open = |t: &&usize| {
+            matches!(self.transactions[**t].phase, Phase::Idle | Phase::Preparing | Phase::InDoubt)
+        };
         let all: Vec<usize> = (0..self.transactions.len()).collect();
         let open: Vec<usize> = all.iter().filter(open).copied().collect();
         if open.is_empty() {
             return;
         }
         let at = open[self.below(open.len())];
-        if self.transactions[at].phase == Phase::Unsure {
+        if self.transactions[at].phase == Phase::InDoubt {
             let (tid, home) = (self.transactions[at].tid, self.transactions[at].places[0].0);
-            return self.drive(tid.node, home, "void", tid, &[], For::Fate);
+            return self.drive(tid.node, home, "void", tid, &[], For::Status);
         }
-        if self.transactions[at].phase == Phase::Holding {
+        if self.transactions[at].phase == Phase::Preparing {
             if self.below(30) == 0 {
                 self.let_go(at);
             }
@@ -301,7 +309,7 @@ impl World {
         self.numbers[node] += 1;
         let transaction = &mut self.transactions[at];
         transaction.tid.n = self.numbers[node];
-        transaction.phase = Phase::Holding;
+        transaction.phase = Phase::Preparing;
         transaction.held.clear();
         transaction.tries += 1;
         let (tid, places) = (transaction.tid, transaction.places.clone());
@@ -309,7 +317,7 @@ impl World {
         for (shard, account) in places {
             let keys = [format!("{{{}}}{account}", TAGS[shard]), format!("{{{}}}done:{at}", TAGS[shard])];
             let words = [home.as_bytes(), age.as_bytes(), b"0", keys[0].as_bytes(), keys[1].as_bytes()];
-            self.drive(tid.node, shard, "hold", tid, &words, For::Hold(shard));
+            self.drive(tid.node, shard, "hold", tid, &words, For::Prepare(shard));
         }
     }
 
@@ -349,8 +357,8 @@ impl World {
             }
         }
         if !self.pipeline.is_empty() {
-            let told = self.shards[0].pipeline(&self.pipeline);
-            let mut stopped = told.iter().map(|told| told == "stopped");
+            let reported = self.shards[0].pipeline(&self.pipeline);
+            let mut stopped = reported.iter().map(|reported| reported == "stopped");
             self.pipeline.retain(|_| stopped.next().expect("one for each"));
             self.stopped += self.pipeline.len();
         }
@@ -363,9 +371,9 @@ impl World {
         let source = "redis.call('INCR',KEYS[1]) redis.pcall('DECR',ARGV[1])";
         let words = [format!("{{{}}}{from}", TAGS[shard]), format!("{{{}}}{to}", TAGS[other])];
         let words = ["EVAL", source, "1", &words[0], &words[1]].map(|word| word.as_bytes().to_vec());
-        let told = self.shards[shard].run_line(words.to_vec());
-        assert!(["nil", "stopped", "strayed"].contains(&told.as_str()), "{told}");
-        assert!(shard == other || told != "nil", "it has looked elsewhere");
+        let reported = self.shards[shard].run_line(words.to_vec());
+        assert!(["nil", "stopped", "strayed"].contains(&reported.as_str()), "{reported}");
+        assert!(shard == other || reported != "nil", "it has looked elsewhere");
     }
 
     /// A node dies. What it has sent arrives late, or never.
@@ -380,7 +388,7 @@ impl World {
             message.tid.node != number || matches!(message.whom, For::Holder(_) | For::Home(..))
         });
         for transaction in self.transactions.iter_mut().filter(|t| t.tid.node == number) {
-            if !matches!(transaction.phase, Phase::Told(_)) {
+            if !matches!(transaction.phase, Phase::Reported(_)) {
                 transaction.phase = Phase::Lost;
             }
         }
@@ -391,7 +399,7 @@ impl World {
 
     /// Whether nothing is left to do.
     fn is_quiet(&self) -> bool {
-        let is_open = |t: &Transaction| !matches!(t.phase, Phase::Told(_) | Phase::Lost);
+        let is_open = |t: &Transaction| !matches!(t.phase, Phase::Reported(_) | Phase::Lost);
         self.outboxes.iter().all(|outbox| outbox.messages.is_empty())
             && self.answers.is_empty()
             && self.pipeline.is_empty()
@@ -441,8 +449,8 @@ impl World {
             let done: Vec<i64> =
                 transaction.places.iter().map(|(shard, _)| get(*shard, &format!("done:{at}"))).collect();
             let is_right = match transaction.phase {
-                Phase::Told(true) => done.iter().all(|done| *done == 1),
-                Phase::Told(false) => done.iter().all(|done| *done == 0),
+                Phase::Reported(true) => done.iter().all(|done| *done == 1),
+                Phase::Reported(false) => done.iter().all(|done| *done == 0),
                 _ => done.iter().all(|n| *n == done[0]) && done[0] <= 1,
             };
             if !is_right {
@@ -456,13 +464,13 @@ impl World {
     }
 
     /// The numbers of transactions reported to clients as committed and as aborted.
-    pub(crate) fn told(&self) -> BTreeMap<bool, usize> {
-        let mut told = BTreeMap::new();
+    pub(crate) fn reported(&self) -> BTreeMap<bool, usize> {
+        let mut reported = BTreeMap::new();
         for transaction in &self.transactions {
-            if let Phase::Told(happened) = transaction.phase {
-                *told.entry(happened).or_default() += 1;
+            if let Phase::Reported(happened) = transaction.phase {
+                *reported.entry(happened).or_default() += 1;
             }
         }
-        told
+        reported
     }
 }

@@ -33,13 +33,13 @@ const TOO_BUSY: CommandError = CommandError::fixed(
     "TRYAGAIN too much was written while the snapshots of the shards began: there is no backup yet",
 );
 const WHICH_SHARD: CommandError = CommandError::fixed(
-    "ERR this cluster has several shards, and the log of one is no backup: use `quorate backup` of its version",
+    "ERR this cluster has several shards, and the log of one is not a backup: use `quorate backup` of its version",
 );
 const USAGE: CommandError = CommandError::fixed(
     "ERR usage: QUORATE BACKUP NOW | BEGIN | READ offset | CLUSTER | SHARDS | LOG index term [shard]",
 );
 const BEHIND: CommandError = CommandError::fixed(
-    "CLUSTERDOWN this node cannot tell what was acknowledged last: a backup from it might lack writes",
+    "CLUSTERDOWN this node cannot determine the last acknowledged write: a backup from it might lack writes",
 );
 const NOT_BEGUN: CommandError =
     CommandError::fixed("ERR QUORATE BACKUP BEGIN comes first, on the same connection");
@@ -83,7 +83,7 @@ async fn request_base(node: &Node, connection: &Connection) -> Result<(), Comman
     }
     // An older node that ships the backups would ignore the request.
     if node.cluster.consensus().level() < 7 {
-        return Err(CommandError::fixed("ERR this needs level 7: see QUORATE UPGRADE"));
+        return Err(CommandError::fixed("ERR this needs cluster version 7: see QUORATE UPGRADE"));
     }
     catch_up(std::slice::from_ref(&node.replica)).await?;
     let index = node.replica.with_keyspace(Keyspace::index).to_string();

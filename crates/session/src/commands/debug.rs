@@ -66,7 +66,7 @@ async fn reload_as(node: &Rc<Node>, options: &[Vec<u8>]) -> Result<(), CommandEr
         && node.shards.all().iter().any(|shard| shard.with_keyspace(holds_anything))
     {
         return Err(CommandError::fixed(
-            "ERR Error trying to load the RDB dump: what is in it is there already; MERGE lets it take its place",
+            "ERR Error trying to load the RDB dump: its contents already exist; MERGE replaces them",
         ));
     }
     for shard in node.shards.all() {

@@ -26,9 +26,7 @@ fn setting(node: &Node, id: NodeId) -> Result<String, CommandError> {
 pub(super) async fn drain(node: &Node, id: NodeId) -> Result<String, CommandError> {
     let (cluster, setting) = (&node.cluster, setting(node, id)?);
     if !node.replica.with_keyspace(|k| k.level().supports_shards) {
-        return Err(CommandError::fixed(
-            "ERR draining needs a newer level than the one in force: see QUORATE UPGRADE",
-        ));
+        return Err(CommandError::fixed("ERR draining needs a newer cluster version: see QUORATE UPGRADE"));
     }
     // Drained voters do not count, because they may be stopped at any time.
     let liveness = cluster.liveness();

@@ -23,7 +23,7 @@ const ADVICE: &[(&str, &str)] = &[
     (
         "command",
         "Commands take long: see SLOWLOG GET. Those that go through many keys or elements (KEYS, SORT, ranges of large \
-         collections, scripts) can often be replaced by SCAN and its kin, or given less to do.",
+         collections, scripts) can often be replaced by the SCAN commands, or given less to do.",
     ),
     ("expire-cycle", "Many keys expire at the same moment: give them deadlines that differ a little."),
     (
@@ -33,7 +33,7 @@ const ADVICE: &[(&str, &str)] = &[
     ),
     (
         "fast-command",
-        "Commands of constant time took long: the machine gave the node no processor time, or memory is being swapped.",
+        "Commands of constant time took long: the host gave the node no CPU time, or memory is being swapped.",
     ),
 ];
 

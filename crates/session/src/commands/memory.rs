@@ -114,7 +114,7 @@ pub(super) fn doctor(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     let queues = cx.node.replica.memory();
     let mut found = Vec::new();
     if usage.used < usage.startup.saturating_add(FRESH_BYTES) {
-        found.push("The node is nearly empty: there is nothing to tell yet.".to_owned());
+        found.push("The node is nearly empty: there is nothing to report yet.".to_owned());
     } else if usage.peak > usage.used / 2 * 3 {
         found.push(format!(
             "It has held {} bytes, and holds {} now: the allocator gives memory back to the system bit by bit.",

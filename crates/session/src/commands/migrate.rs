@@ -199,7 +199,7 @@ impl Migration<'_> {
                     item.key.quoted()
                 )),
                 Some(b"+queue\r\n") => self.record_error(format!(
-                    "ERR {} holds a queue, which cannot be migrated until the cluster is at level 7",
+                    "ERR {} holds a queue, which cannot be migrated before cluster version 7",
                     item.key.quoted()
                 )),
                 // The key has changed since it was read.

@@ -31,20 +31,20 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The subcommands: name, number of arguments, their syntax, and the help text.
 const SUBCOMMANDS: [(&str, usize, &str, &str); 11] = [
-    ("CKQUORUM", 1, " <master-name>", "Tells whether a majority of the voters is there."),
+    ("CKQUORUM", 1, " <master-name>", "Reports whether a majority of the voters is reachable."),
     ("FAILOVER", 1, " <master-name>", "Hands leadership over to another node."),
-    ("GET-MASTER-ADDR-BY-NAME", 1, " <master-name>", "Tells the address of the leader."),
+    ("GET-MASTER-ADDR-BY-NAME", 1, " <master-name>", "Returns the address of the leader."),
     ("HELP", 0, "", "Prints this help."),
     (
         "IS-MASTER-DOWN-BY-ADDR",
         4,
         " <ip> <port> <current-epoch> <runid>",
-        "Tells whether there is no leader.",
+        "Reports whether there is no leader.",
     ),
-    ("MASTER", 1, " <master-name>", "Tells what is known of the leader."),
+    ("MASTER", 1, " <master-name>", "Returns the state of the leader."),
     ("MASTERS", 0, "", "The same, as a list."),
-    ("MYID", 0, "", "Tells the id of this node."),
-    ("REPLICAS", 1, " <master-name>", "Tells what is known of the other nodes."),
+    ("MYID", 0, "", "Returns the ID of this node."),
+    ("REPLICAS", 1, " <master-name>", "Returns the state of the other nodes."),
     ("SENTINELS", 1, " <master-name>", "Lists the nodes that can be asked beside this one."),
     ("SLAVES", 1, " <master-name>", "The same as REPLICAS."),
 ];

@@ -151,7 +151,7 @@ async fn plan_migration(node: &Rc<Node>, keys: &[u8], to: &str) -> Outcome {
 
 fn cancel(layout: &mut Layout) -> Result<String, CommandError> {
     let count = std::mem::take(&mut layout.plan.moves).len();
-    let rest = layout.slot_map.in_progress().map(|of| format!("; {of} is under way, and goes on to its end"));
+    let rest = layout.slot_map.in_progress().map(|of| format!("; {of} is in progress and will complete"));
     Ok(format!(
         "{count} moves are cancelled{}. QUORATE REBALANCE plans equal shares again",
         rest.unwrap_or_default()

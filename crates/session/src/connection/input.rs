@@ -134,8 +134,8 @@ impl Incoming {
     /// Whether the client sends too slowly while other connections wait for the memory reserved for it.
     fn is_too_slow(&self, have: usize, max_wait: Duration) -> bool {
         let taken = self.since.elapsed();
-        let came = have.saturating_sub(self.had) as f64;
-        taken > max_wait && self.budget.waiting() > 0 && came < taken.as_secs_f64() * RATE_MIN
+        let received = have.saturating_sub(self.had) as f64;
+        taken > max_wait && self.budget.waiting() > 0 && received < taken.as_secs_f64() * RATE_MIN
     }
 
     fn refuse(&mut self, queued: usize) -> Admission {

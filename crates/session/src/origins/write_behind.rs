@@ -232,7 +232,7 @@ async fn dead_letter(node: &Rc<Node>, origin: &Origin, job: &Job, why: &str) -> 
         let mut transaction = Transaction::default();
         // The node evicts with its own permissions, so the job must not name a key outside the prefix.
         let evicts = origin.writes == WritePolicy::Through && job.key.starts_with(origin.prefix.as_bytes());
-        let goes = match Change::parse(&job.text) {
+        let to_evict = match Change::parse(&job.text) {
             Some(Change::Put(value)) if evicts => {
                 let tokens =
                     node.shards.with_key(&job.key).watch_tokens(DB, vec![job.key.clone()], 0).await?;
@@ -245,7 +245,7 @@ async fn dead_letter(node: &Rc<Node>, origin: &Origin, job: &Job, why: &str) -> 
             }
             _ => None,
         };
-        if let Some(watched) = goes {
+        if let Some(watched) = to_evict {
             transaction.watch(watched, job.key.len());
             transaction.command(DB, &[b"\0evict", &job.key]);
         }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use quorate_keyspace::glob::{self, TooComplex};
 use quorate_keyspace::{CommandError, Interest, NotifyFlags, Reply, ShardFilter};
-use quorate_replica::ClusterSubscribers as Everybody;
+use quorate_replica::ClusterSubscribers;
 use quorate_resp::Protocol;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
@@ -96,7 +96,7 @@ type Orphaned = (u64, SubscriptionKind, BTreeSet<Arc<[u8]>>);
 pub(crate) struct Channels {
     subscribers: [RefCell<BTreeMap<Arc<[u8]>, SubscriberList>>; 3],
     /// Publishes the local subscriber counts, and has those of the other nodes.
-    cluster_counts: Everybody,
+    cluster_counts: ClusterSubscribers,
     /// The total length of the patterns, each counted once per client.
     pattern_bytes: Cell<usize>,
     /// The number of names, each counted once per client.
@@ -137,7 +137,7 @@ impl Drop for ExpectedSubscriber {
 
 impl Channels {
     /// Creates an empty table.
-    pub(crate) fn new(quota: Rc<Quota>, cluster_counts: Everybody) -> Self {
+    pub(crate) fn new(quota: Rc<Quota>, cluster_counts: ClusterSubscribers) -> Self {
         Self {
             subscribers: Default::default(),
             cluster_counts,

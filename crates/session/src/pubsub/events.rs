@@ -14,8 +14,8 @@ pub(crate) fn event_sink(channels: Rc<Channels>, tracking: Rc<Tracking>) -> Even
     let interest = channels.interest();
     let listeners = channels.clone();
     let takes_time = Rc::new(move |channel_len| listeners.is_match_slow(channel_len));
-    let on_news = Rc::new(move |news: &[KeyspaceEvent], authors: &[u64]| {
-        for item in news {
+    let on_events = Rc::new(move |events: &[KeyspaceEvent], authors: &[u64]| {
+        for item in events {
             match item {
                 KeyspaceEvent::Message { channel, message, sharded } => {
                     channels.deliver(channel, message, *sharded);
@@ -33,5 +33,5 @@ pub(crate) fn event_sink(channels: Rc<Channels>, tracking: Rc<Tracking>) -> Even
         }
         tracking.broadcast();
     });
-    EventSink { interest, on_events: on_news, is_slow: takes_time, pending: PendingMessages::default() }
+    EventSink { interest, on_events, is_slow: takes_time, pending: PendingMessages::default() }
 }

@@ -239,13 +239,13 @@ impl Feeds {
     fn take(&self, place: Place, pulled: io::Result<Pulled>, is_direct: bool) {
         match pulled {
             Ok(Pulled::Changesets(changesets, offset_ms)) => {
-                let is_news = self.add(place, changesets);
+                let is_new = self.add(place, changesets);
                 self.note(place, |arrivals| match is_direct {
                     true => {
                         (arrivals.direct, arrivals.is_relayed, arrivals.clock_offset_ms) =
                             (Some(Instant::now()), false, offset_ms)
                     }
-                    false => arrivals.is_relayed |= is_news,
+                    false => arrivals.is_relayed |= is_new,
                 });
             }
             Ok(Pulled::Newer) => self.note(place, |arrivals| arrivals.is_newer = true),

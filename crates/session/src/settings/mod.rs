@@ -28,7 +28,7 @@ pub(crate) fn shown_password(node: &Node) -> &'static str {
 pub(crate) fn check_shards(node: &Node, count: usize) -> Result<(), CommandError> {
     if count > 1 && !node.replica.with_keyspace(|k| k.level().supports_shards) {
         return Err(CommandError::fixed(
-            "ERR several shards need a newer level than the one in force: start all nodes with this version, then QUORATE UPGRADE NOW",
+            "ERR several shards need a newer cluster version: start all nodes with this release, then QUORATE UPGRADE NOW",
         ));
     }
     Ok(())

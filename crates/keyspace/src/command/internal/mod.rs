@@ -83,7 +83,7 @@ fn set(ctx: &mut WriteCtx<'_>, name: &str, value: &[u8]) {
 pub(super) fn directory_remove(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     check_names(ctx.args[1..].iter().copied())?;
     if ctx.args[..] == COMPARE_CONTENTS {
-        ctx.keyspace.scans.comparison_index = Some(ctx.keyspace.index());
+        ctx.keyspace.observers.comparison_index = Some(ctx.keyspace.index());
     }
     let mut removed = 0;
     for name in &ctx.args[1..] {

@@ -88,7 +88,7 @@ pub(crate) fn commit(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     validate_steps(steps)?;
     let keyspace = &mut *ctx.keyspace;
     let home = keyspace.settings.shard;
-    let is_held = keyspace.txn_locks.by_tid.get(&tid).is_some_and(|hold| hold.coordinator == home);
+    let is_held = keyspace.txn_locks.by_tid.get(&tid).is_some_and(|lock| lock.coordinator == home);
     if keyspace.txn_locks.commit_records.contains_key(&tid) {
         reply.simple("DONE");
     } else if is_held || is_injected(Bug::CommitWithoutLock) {

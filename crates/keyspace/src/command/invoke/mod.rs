@@ -207,7 +207,7 @@ impl WriteCtx<'_> {
         if self.keyspace.capture_count() > 0 {
             self.check_origins()?;
         }
-        if self.keyspace.scans.is_idle() { run(self) } else { self.call_recorded(command, run) }
+        if self.keyspace.observers.is_idle() { run(self) } else { self.call_recorded(command, run) }
     }
 
     /// Records the effects of a command for Redis replicas, lost writes and other regions, and its author for the history.
@@ -217,17 +217,20 @@ impl WriteCtx<'_> {
         command: &'static Command,
         run: impl FnOnce(&mut Self) -> Outcome,
     ) -> Outcome {
-        if let Some(history) = &mut self.keyspace.scans.history {
+        if let Some(history) = &mut self.keyspace.observers.history {
             history.begin_command(self.keyspace.caller, self.args);
         }
-        let run = |ctx: &mut Self| match &ctx.keyspace.scans.journal {
+        let run = |ctx: &mut Self| match &ctx.keyspace.observers.journal {
             None => run(ctx),
             Some(journal) if journal.deferred.is_some() => ctx.call_lost(command, run),
             Some(_) => ctx.call_journaled(command, run),
         };
-        let result =
-            if self.keyspace.scans.regions.is_some() { self.call_in_region(command, run) } else { run(self) };
-        if let Some(history) = &mut self.keyspace.scans.history {
+        let result = if self.keyspace.observers.regions.is_some() {
+            self.call_in_region(command, run)
+        } else {
+            run(self)
+        };
+        if let Some(history) = &mut self.keyspace.observers.history {
             history.end_command();
         }
         self.keyspace.bound_memory(self.args);

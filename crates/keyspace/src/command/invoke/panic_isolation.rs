@@ -71,7 +71,7 @@ impl Keyspace {
     #[cold]
     pub(crate) fn repair_after_panic(&mut self, db: usize, args: &[&[u8]]) {
         self.abort_speculation();
-        self.scans.regions.iter_mut().for_each(|regions| regions.recorder.is_muted = false);
+        self.observers.regions.iter_mut().for_each(|regions| regions.recorder.is_muted = false);
         for key in keys_of(args) {
             let hash = self.hash(key);
             let is_sound = |keyspace: &Self| {
@@ -94,7 +94,7 @@ impl Keyspace {
         if contain(|| work(self)).is_none() {
             self.rollback();
             self.end_command();
-            self.scans.regions.iter_mut().for_each(|regions| regions.recorder.is_muted = false);
+            self.observers.regions.iter_mut().for_each(|regions| regions.recorder.is_muted = false);
             self.scripts.running = false;
         }
     }

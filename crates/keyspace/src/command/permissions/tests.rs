@@ -137,8 +137,8 @@ fn errors_are_those_of_redis_and_change_nothing() {
     let mut acl = acl("u", &["on", "~a"]);
     let before = acl.clone();
     let mut fails = |rules: &[&str], text: &str| {
-        let told = set(&mut acl, "u", rules).unwrap_err();
-        assert!(told.contains(text), "{rules:?}: {told}");
+        let reported = set(&mut acl, "u", rules).unwrap_err();
+        assert!(reported.contains(text), "{rules:?}: {reported}");
     };
     let unknown = "Unknown command or category name in ACL";
     fails(&["off", "foo"], "ERR Error in ACL SETUSER modifier 'foo': Syntax error");

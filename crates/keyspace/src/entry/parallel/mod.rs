@@ -62,9 +62,9 @@ impl Keyspace {
     /// Whether commands depend only on their keys, and have no effects that a scratch keyspace would miss.
     fn can_speculate(&self) -> bool {
         self.level().hashes_elements_apart
-            && self.scans.journal.is_none()
-            && self.scans.history.is_none()
-            && self.scans.regions.is_none()
+            && self.observers.journal.is_none()
+            && self.observers.history.is_none()
+            && self.observers.regions.is_none()
             && self.capture_count() == 0
             && self.meta.leases.is_empty()
             && self.txn_locks.weight() == 0

@@ -47,8 +47,8 @@ pub(crate) struct Recorder {
 }
 
 impl Regions {
-    /// Called before a record changes or, with `goes`, loses its value.
-    pub(crate) fn save_old(&mut self, db: usize, hash: u64, record: &Record, goes: bool) {
+    /// Called before a record changes or, with `is_removed`, loses its value.
+    pub(crate) fn save_old(&mut self, db: usize, hash: u64, record: &Record, is_removed: bool) {
         let (recorder, key) = (&mut self.recorder, record.key.as_bytes());
         if recorder.is_muted {
             return;
@@ -56,11 +56,11 @@ impl Regions {
         if let Some(last) =
             recorder.touched.last_mut().filter(|last| last.db == db && last.key.as_bytes() == key)
         {
-            last.is_replaced |= goes;
+            last.is_replaced |= is_removed;
             return;
         }
         let is_needed =
-            goes || !recorder.ignores_old_values || !self.live.keys.contains(KeyId { hash, db, key });
+            is_removed || !recorder.ignores_old_values || !self.live.keys.contains(KeyId { hash, db, key });
         let (expiry_ms, value) = (Some(record.expire_at_ms()), is_needed.then(|| record.value.clone()));
         recorder.touched.push(Touched {
             hash,
@@ -68,7 +68,7 @@ impl Regions {
             key: record.key.clone(),
             expiry_ms,
             value,
-            is_replaced: goes,
+            is_replaced: is_removed,
         });
     }
 
@@ -91,14 +91,14 @@ impl Keyspace {
     /// See [`Regions::is_joining`].
     #[inline]
     pub(crate) fn is_joining(&self) -> bool {
-        self.scans.regions.as_ref().is_some_and(|regions| regions.is_joining())
+        self.observers.regions.as_ref().is_some_and(|regions| regions.is_joining())
     }
 
     /// Runs a change that is no write of this region.
     pub(crate) fn unrecorded<R>(&mut self, change: impl FnOnce(&mut Self) -> R) -> R {
         let mute = |keyspace: &mut Self, is_muted| {
             keyspace
-                .scans
+                .observers
                 .regions
                 .as_mut()
                 .is_some_and(|regions| std::mem::replace(&mut regions.recorder.is_muted, is_muted))
@@ -113,12 +113,12 @@ impl Keyspace {
     /// can arrive any more (R166).
     #[inline]
     pub(crate) fn expiring<R>(&mut self, id: KeyId<'_>, expire: impl FnOnce(&mut Self) -> R) -> R {
-        if self.scans.regions.is_none() {
+        if self.observers.regions.is_none() {
             return expire(self);
         }
         self.record_changes();
         let (table, now_ms) = (&self.databases[id.db].table, self.meta.time_ms);
-        if let Some(regions) = self.scans.regions.as_mut().filter(|regions| {
+        if let Some(regions) = self.observers.regions.as_mut().filter(|regions| {
             matches!(regions.core.phase, Phase::Active) && !is_injected(Bug::ExpiredKeyForgotten)
         }) {
             let at_rest = || table.get(id.hash, id.key).map(Stored::from);

@@ -14,7 +14,7 @@ pub(crate) mod writes;
 
 use quorate_inject::{Bug, is_injected};
 
-use super::keyspace::{Keyspace, Scans};
+use super::keyspace::{Keyspace, Observers};
 use super::snapshot_scan::SnapshotScan;
 
 /// The bytes that a keyspace has beside its live keys, by owner. Eviction cannot free them.
@@ -40,7 +40,7 @@ impl Retained {
     }
 }
 
-impl Scans {
+impl Observers {
     /// The bytes by which the history and the views exceed their limit.
     pub(super) fn excess_bytes(&self) -> usize {
         let history = self.history.as_ref().map_or(0, |history| history.bytes());
@@ -53,7 +53,8 @@ impl Keyspace {
     /// The memory that is not live data.
     #[must_use]
     pub fn retained(&self) -> Retained {
-        let Scans { snapshot, digest, journal, history, views, regions, garbage, flushed, .. } = &self.scans;
+        let Observers { snapshot, digest, journal, history, views, regions, garbage, flushed, .. } =
+            &self.observers;
         let scans = snapshot.iter().map(|snapshot| &snapshot.contents.scan);
         let scans = scans.chain(digest.iter().map(|digest| &digest.contents.scan));
         let scans = scans.chain(journal.iter().flat_map(|journal| journal.scans.values()));
@@ -72,18 +73,21 @@ impl Keyspace {
 
     /// Beyond the limit, the oldest history goes, and then the oldest view (R183).
     pub(super) fn enforce_history_limit(&mut self) {
-        if self.scans.excess_bytes() > 0 {
+        if self.observers.excess_bytes() > 0 {
             self.close_dropped_views();
         }
-        while let excess @ 1.. = self.scans.excess_bytes()
-            && (self.scans.views.free(usize::MAX, excess) || self.drop_oldest_change() || self.close_view(0))
-        {
-        }
+        while let excess @ 1.. = self.observers.excess_bytes()
+            && (self.observers.views.free(usize::MAX, excess)
+                || self.drop_oldest_change()
+                || self.close_view(0))
+        {}
     }
 
     /// Frees the base values that a region has dropped.
     fn free_region_garbage(&mut self) {
-        while let Some(value) = self.scans.regions.as_mut().and_then(|regions| regions.bases.garbage.pop()) {
+        while let Some(value) =
+            self.observers.regions.as_mut().and_then(|regions| regions.bases.garbage.pop())
+        {
             self.free_lazily(value);
         }
     }

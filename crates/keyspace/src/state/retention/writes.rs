@@ -12,7 +12,7 @@ use quorate_memory::{Reclaimer, difference, size};
 
 use super::measure::{RECORD_BYTES, VALUE_WORK_MAX, at_least_estimate, estimate, is_large};
 use crate::state::key::Key;
-use crate::state::keyspace::{Keyspace, Scans};
+use crate::state::keyspace::{Keyspace, Observers};
 use crate::state::table::Record;
 
 /// Changes are settled when they may have allocated this many bytes. The weights only decide when to count.
@@ -79,7 +79,7 @@ fn extent(value: Option<&Value>) -> (usize, usize) {
     }
 }
 
-impl Scans {
+impl Observers {
     /// Called after the holders have saved a record that is about to change, or with `None` when its key was created.
     pub(crate) fn track_write(
         &mut self,
@@ -115,10 +115,10 @@ impl Scans {
     fn before(&mut self, db: usize, hash: u64, key: &[u8], value: Option<&Value>) -> Option<Before> {
         let tracks_growth = self.flushed.tracks_growth();
         let Some(value) = value else { return tracks_growth.then_some(Before::Missing) };
-        let is_held = |scans: &mut Self| {
-            scans.history.is_some()
-                || scans.views.holds(hash, key)
-                || scans.all().any(|scan| scan.holds(hash))
+        let is_held = |observers: &mut Self| {
+            observers.history.is_some()
+                || observers.views.holds(hash, key)
+                || observers.all().any(|scan| scan.holds(hash))
         };
         match value {
             // A clone would make a change in place copy it.
@@ -163,11 +163,11 @@ impl Scans {
 impl Keyspace {
     /// Called after a value has moved to another key. Its holders still share it with a live key.
     pub(crate) fn track_move(&mut self, from: (usize, &[u8]), to: (usize, &[u8])) {
-        if self.scans.is_idle() {
+        if self.observers.is_idle() {
             return;
         }
         let (from_hash, to_hash) = (self.hash(from.1), self.hash(to.1));
-        let writes = &mut self.scans.writes;
+        let writes = &mut self.observers.writes;
         if let Some(target) = writes.pending.get_mut(&(to.0, to_hash)) {
             target.successor = None;
         }
@@ -176,19 +176,19 @@ impl Keyspace {
         }
         writes.touched.clear();
         writes.weight = WEIGHT_MAX;
-        self.scans.all().for_each(|scan| scan.moved(from_hash, to_hash));
-        self.scans.views.moved(from_hash, to_hash);
+        self.observers.all().for_each(|scan| scan.moved(from_hash, to_hash));
+        self.observers.views.moved(from_hash, to_hash);
     }
 
     /// Applies the memory limits after a write, which may be one of many in a script.
     pub(crate) fn bound_memory(&mut self, args: &[&[u8]]) {
         self.free_region_garbage();
-        if !self.scans.writes.touched.is_empty() {
+        if !self.observers.writes.touched.is_empty() {
             self.weigh_command(args);
         }
         // Until the element ends, the undo log holds the old values anyway.
         if !self.can_undo()
-            && (self.scans.writes.weight >= WEIGHT_MAX || self.scans.excess_bytes() > WEIGHT_MAX)
+            && (self.observers.writes.weight >= WEIGHT_MAX || self.observers.excess_bytes() > WEIGHT_MAX)
         {
             self.settle_writes();
             self.enforce_history_limit();
@@ -200,17 +200,17 @@ impl Keyspace {
     pub(crate) fn bound_memory_after_entry(&mut self) {
         self.bound_memory(&[]);
         self.settle_writes();
-        self.scans.writes.touched.shrink_to(1024);
+        self.observers.writes.touched.shrink_to(1024);
         // The history expires at least as fast as entries extend it.
         self.drop_expired_history(
-            2 * self.scans.history.as_ref().map_or(0, |history| history.added_by_entry()),
+            2 * self.observers.history.as_ref().map_or(0, |history| history.added_by_entry()),
         );
         self.enforce_history_limit();
     }
 
     fn weigh_command(&mut self, args: &[&[u8]]) {
         let mut added: usize = args.iter().map(|arg| arg.len()).sum();
-        let writes = &mut self.scans.writes;
+        let writes = &mut self.observers.writes;
         writes.weight += added + args.len() * ELEMENT_WEIGHT;
         for Touched { place: Place(db, hash, key), extent: old, is_replaced } in writes.touched.drain(..) {
             let live = self.databases.get(db).and_then(|database| database.table.get(hash, key.as_bytes()));
@@ -228,15 +228,15 @@ impl Keyspace {
 
     /// Frees or counts deleted data faster than writes allocate.
     fn offset_allocation(&mut self, bytes: usize) {
-        self.scans.garbage.offset(bytes);
-        self.scans.flushed.count(usize::MAX, 2 * bytes);
+        self.observers.garbage.offset(bytes);
+        self.observers.flushed.count(usize::MAX, 2 * bytes);
     }
 
     /// Counts the pending changes. Must precede a change of the holders, and one of whole databases.
     pub(crate) fn settle_writes(&mut self) {
-        self.scans.writes.weight = 0;
+        self.observers.writes.weight = 0;
         let mut copied = 0;
-        while let Some(((db, hash), pending)) = self.scans.writes.pending.pop_first() {
+        while let Some(((db, hash), pending)) = self.observers.writes.pending.pop_first() {
             let record_at =
                 |Place(db, hash, key): &Place| self.databases.get(*db)?.table.get(*hash, key.as_bytes());
             let new = pending.successor.as_ref().and_then(record_at).map(|record| &record.value);
@@ -256,13 +256,13 @@ impl Keyspace {
                         }
                         false => change.released,
                     };
-                    self.scans.charge_holder(db, hash, pending.key.as_bytes(), old, released);
+                    self.observers.charge_holder(db, hash, pending.key.as_bytes(), old, released);
                     copied += change.added;
                     (released, change.added)
                 }
             };
             let of_keys = keys * (RECORD_BYTES + pending.key.heap_bytes()).cast_signed();
-            self.scans.flushed.growth += of_keys + added.cast_signed() - released.cast_signed();
+            self.observers.flushed.growth += of_keys + added.cast_signed() - released.cast_signed();
         }
         self.offset_allocation(copied);
     }

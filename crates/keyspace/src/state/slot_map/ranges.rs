@@ -89,11 +89,11 @@ pub(super) fn assign(
     all.retain(|(range, _)| range.start < range.end);
     all.sort();
     all.dedup_by(|(next, of_next), (last, of_last)| {
-        let goes_on = of_next == of_last && next.prefix == last.prefix && next.start == last.end;
-        if goes_on {
+        let is_adjacent = of_next == of_last && next.prefix == last.prefix && next.start == last.end;
+        if is_adjacent {
             last.end = next.end.clone();
         }
-        goes_on
+        is_adjacent
     });
     all
 }

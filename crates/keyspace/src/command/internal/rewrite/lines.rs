@@ -77,9 +77,9 @@ impl Keyspace {
     fn put_pop(&mut self, done: &ExecutedCommand<'_>) {
         let positions = done.command.key_positions(done.args).unwrap_or_default();
         let is_changed = |key: &[u8]| {
-            done.events
-                .iter()
-                .any(|news| matches!(news, KeyspaceEvent::Changed { key: changed, .. } if **changed == *key))
+            done.events.iter().any(
+                |event| matches!(event, KeyspaceEvent::Changed { key: changed, .. } if **changed == *key),
+            )
         };
         let Some(popped) = positions.iter().position(|at| is_changed(done.args[*at])) else { return };
         let mut line = with_keys(done.args, &positions, Split::Keys, |number| number == popped);

@@ -89,7 +89,7 @@ impl Keyspace {
 
     #[cold]
     fn record_step_end(&mut self, db: usize, args: &[&[u8]], seed: u64) {
-        let news = self.events.take_on_workspace();
+        let emitted = self.events.take_on_workspace();
         let Ok(command) = command::resolve_logged(args, self.level()) else { return self.discard_step() };
         if command.flags.contains(Flags::WRITE) {
             // A write ends the cache leases of all its keys, so touch even those that it did not look up.
@@ -98,8 +98,8 @@ impl Keyspace {
         }
         let Some(access_set) = &mut self.access_set else { return };
         let (touched, Some(begun)) = (access_set.take_shards(), access_set.running.pop()) else { return };
-        let teller = access_set.publisher;
-        let done = ExecutedCommand { command, db, args, token: begun.token, seed, events: &news };
+        let publisher = access_set.publisher;
+        let done = ExecutedCommand { command, db, args, token: begun.token, seed, events: &emitted };
         match command.nested {
             Nested::Script(_) => {
                 if self.scripts.sources_len() > begun.scripts {
@@ -115,13 +115,15 @@ impl Keyspace {
         }
         if matches!(command.handler, Handler::SessionOrWrite(_)) {
             if is_injected(Bug::PublishedByEachShard) {
-                (0..3).filter(|shard| *shard != teller).for_each(|shard| self.put_line(shard, &done, args));
+                (0..3)
+                    .filter(|shard| *shard != publisher)
+                    .for_each(|shard| self.put_line(shard, &done, args));
             }
-            return self.put_line(teller, &done, args);
+            return self.put_line(publisher, &done, args);
         }
         // LTRIM emits an event even if it changes nothing.
         let has_acted =
-            self.effects != begun.effects || self.meta.last_token != begun.token || !news.is_empty();
+            self.effects != begun.effects || self.meta.last_token != begun.token || !emitted.is_empty();
         let is_elsewhere = matches!(command.effects.split, Split::AllShards(always) if always(args));
         let leases = self.meta.leases.changed_since(begun.leases);
         if (has_acted || is_elsewhere || !leases.is_empty())

@@ -69,8 +69,8 @@ fn changed<'a>(done: &ExecutedCommand<'a>) -> Vec<Changed<'a>> {
         });
         all[place].notifications.extend(word);
     };
-    for news in done.events {
-        match news {
+    for emitted in done.events {
+        match emitted {
             KeyspaceEvent::Changed { db, key, .. } => note(*db, key, None),
             KeyspaceEvent::Notification { db, event, key, .. } if *event != "expired" => {
                 note(*db, key, Some(event))

@@ -68,7 +68,7 @@ fn per_key_commands_are_split_by_shard() {
 
 #[test]
 fn computed_values_are_written_whole() {
-    let put = |key: &str, value: &str, told: &str| format!("\\x00put {key} 0 {value} {told}");
+    let put = |key: &str, value: &str, reported: &str| format!("\\x00put {key} 0 {value} {reported}");
     let value = "\\x00\\x00\\x01v";
     let set = "SET h v";
     assert_eq!(
