@@ -76,7 +76,7 @@ check: tools ## formatting, linters and the command tests
 
 test: ## all tests of the promises; CI runs this
 	@./tests/install-tools --dry-run
-	@MAKE=$(MAKE) ./tests/phases +tools programs -- +test-programs +style +clippy +deny +few-seeds e2e unit
+	@MAKE=$(MAKE) ./tests/phases +clippy tools style deny -- programs +test-programs +few-seeds e2e unit
 
 test-all: ## also rustdoc, the fuzzer, instruction counts, long simulations, four shards, the release build, failover times, and upgrades
 	@MAKE=$(MAKE) SEEDS=500 ./tests/phases test doc instructions sim operator-seeds operator-bugs fuzz sharded release-e2e failover upgrades
