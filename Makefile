@@ -61,7 +61,7 @@ RELEASES := 9da9938 e05e00e b60eeed
 RELEASED := $(lastword $(RELEASES))
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
-.PHONY: demo build check test test-all programs test-programs lint style clippy doc deny quick unit e2e sharded release-e2e failover small transfer \
+.PHONY: demo build check test test-all programs test-programs lint style clippy doc deny advisories quick unit e2e sharded release-e2e failover small transfer \
 	upgrade upgrades golden bench tools sim operator soak storms few-seeds operator-seeds operator-bugs instructions fuzzers fuzz coverage
 
 demo: ## start a cluster, kill its leader under load, and check that no write was lost
@@ -89,8 +89,14 @@ test-programs:
 
 lint: style clippy doc deny ## formatting, linters, type checkers, rustdoc, links and licenses
 
-deny:
-	@if command -v cargo-deny >/dev/null; then cargo deny check; else echo "cargo-deny is not installed: skipped"; fi
+deny: tools ## the licenses and sources of the dependencies
+	@if command -v cargo-deny >/dev/null; then cargo deny --locked --log-level error check licenses bans sources; \
+	elif [ "$(REQUIRE_TOOLS)" = 1 ]; then echo "cargo-deny is not installed, and REQUIRE_TOOLS=1 requires it" >&2; exit 1; \
+	else echo "cargo-deny is not installed: skipped"; fi
+
+# Not part of `make test`, because its result changes without a commit.
+advisories: tools ## vulnerable and yanked dependencies; downloads the RustSec database
+	cargo deny --locked check advisories
 
 style: tools
 	./tests/links.py

@@ -16,6 +16,8 @@ from cluster import NO_FAILOVER, REPOSITORY, SLOW_ELECTIONS, Cluster  # noqa: E4
 
 LOG_TAIL_CHARACTERS = 6_000
 FIGURES = "figures"
+# A test that is skipped for a missing tool names this script in its reason.
+INSTALLER = "tests/install-tools"
 TIMINGS = {"slow_elections": SLOW_ELECTIONS, "no_failover": NO_FAILOVER}
 LONGEST = ("test_torture", "test_matrix", "test_moving")
 
@@ -107,6 +109,8 @@ PASSED = pytest.StashKey[bool]()
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport(item, call):
     report = yield
+    if report.skipped and os.environ.get("REQUIRE_TOOLS") == "1" and INSTALLER in str(call.excinfo.value):
+        report.outcome, report.longrepr = "failed", f"REQUIRE_TOOLS=1 forbids this skip: {call.excinfo.value}"
     if report.when == "call":
         item.stash[PASSED] = report.passed
     if report.failed:

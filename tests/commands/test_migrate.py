@@ -13,7 +13,7 @@ from resp_client import Connection, ErrorReply
 
 pytestmark = [
     pytest.mark.slow_elections,
-    pytest.mark.skipif(not shutil.which("redis-server"), reason="no redis-server"),
+    pytest.mark.skipif(not shutil.which("redis-server"), reason="no redis-server: run tests/install-tools"),
 ]
 TIMEOUT_MS = 5_000
 

@@ -23,6 +23,8 @@ def connection(make_cluster):
 
 @pytest.fixture
 def redis(tmp_path):
+    if not REDIS.exists():
+        pytest.skip("no Redis 8.8: tests/install-tools gets it with micromamba")
     port = next(free_ports())
     command = [REDIS, "--bind", "127.0.0.1", "--port", str(port), "--save", "", "--dir", tmp_path]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:

@@ -172,7 +172,7 @@ def test_a_rewritten_file_starts_a_node(beside, kind):
 def test_a_stock_file_starts_a_node(beside, kind):
     file = next((file for file in STOCK_FILES[kind] if os.access(file, os.R_OK)), None)
     if file is None:
-        pytest.skip(f"the file of {kind} is not installed")
+        pytest.skip(f"the file of {kind} is not installed: see tests/install-tools")
     # What containers add: a password, no persistence, commands that are off.
     text = file.read_text() + 'logfile ""\nport PORT\nrequirepass secret\nsave ""\nrename-command FLUSHDB ""\nrename-command SYNC ""\n'
     node = beside.start(Node, text, "--data-dir", "data")

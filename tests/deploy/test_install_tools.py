@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import sys
 
 import pytest
 from cluster import REPOSITORY
@@ -66,3 +67,30 @@ def test_a_package_is_unpacked_into_the_checkout_and_not_installed(machine):
     assert install(machine) == "", "nothing is missing any more"
     os.rename(machine / "a checkout", machine / "moved")
     assert subprocess.run([machine / "moved" / ".tools" / "bin" / "promtool", "x"], capture_output=True, text=True).stdout == "unpacked x\n"
+
+
+def test_required_tools_need_micromamba(machine):
+    environment = {"PATH": str(machine / "bin"), "REQUIRE_TOOLS": "1"}
+    done = subprocess.run([machine / "a checkout" / "tests" / "install-tools", "--dry-run"], env=environment, capture_output=True, text=True)
+    assert done.returncode == 1 and "micromamba is not installed" in done.stderr
+
+
+SKIPPING_TESTS = """
+import pytest
+
+@pytest.mark.skipif(True, reason="run tests/install-tools")
+def test_marked(): pass
+
+def test_called(): pytest.skip("run tests/install-tools")
+
+def test_other_reason(): pytest.skip("needs root")
+"""
+
+
+@pytest.mark.parametrize(("required", "code", "summary"), [("", 0, "3 skipped"), ("1", 1, "1 failed, 1 skipped, 1 error")])
+def test_a_skip_for_a_required_tool_fails(tmp_path, required, code, summary):
+    (tmp_path / "test_skips.py").write_text(SKIPPING_TESTS)
+    environment = {"PATH": os.environ["PATH"], "PYTHONPATH": os.pathsep.join(sys.path), "REQUIRE_TOOLS": required}
+    shutil.copy(REPOSITORY / "tests" / "conftest.py", tmp_path)
+    done = subprocess.run([sys.executable, "-m", "pytest", "-q"], cwd=tmp_path, env=environment, capture_output=True, text=True)
+    assert done.returncode == code and summary in done.stdout, done.stdout + done.stderr

@@ -111,7 +111,7 @@ def test_writes_that_vanish_are_noticed(tmp_path):
     shutil.rmtree(folder)
 
 
-@pytest.mark.skipif(not shutil.which("redis-server"), reason="no redis-server")
+@pytest.mark.skipif(not shutil.which("redis-server"), reason="no redis-server: run tests/install-tools")
 @pytest.mark.extended
 def test_redis_with_sentinel_loses_acknowledged_writes_in_partitions(tmp_path, figures):
     """The attack is one: a primary that is cut off acknowledges what its successor never gets."""
