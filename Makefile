@@ -62,7 +62,7 @@ RELEASED := $(lastword $(RELEASES))
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
 .PHONY: demo build check test test-all programs test-programs lint style clippy doc deny advisories quick unit e2e sharded release-e2e failover small transfer \
-	upgrade upgrades golden bench tools sim operator soak storms few-seeds operator-seeds operator-bugs instructions fuzzers fuzz coverage
+	sharded-shared sharded-separate upgrade upgrades golden bench tools sim operator soak storms few-seeds operator-seeds operator-bugs instructions fuzzers fuzz coverage
 
 demo: ## start a cluster, kill its leader under load, and check that no write was lost
 	cargo build --profile demo --locked -p quorate
@@ -171,8 +171,14 @@ e2e: programs tools ## process tests with real clients; select some with TESTS=t
 	export QUORATE_BINARY=$${QUORATE_BINARY:-$(abspath target/debug/quorate)}; \
 		$(PYTEST) -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --durations=25 -m "$(MARKS)" $(TESTS)
 
-sharded: ## e2e with four shards in every cluster
-	QUORATE_SHARDS=4 $(MAKE) e2e
+sharded: ## e2e with four shards in every cluster, in both layouts
+	@MAKE=$(MAKE) ./tests/phases sharded-shared sharded-separate
+
+sharded-shared: ## the shards share one log, which is the default
+	QUORATE_SHARDS=4 QUORATE_SHARD_LOGS=shared $(MAKE) e2e
+
+sharded-separate: ## each shard has its own log
+	QUORATE_SHARDS=4 QUORATE_SHARD_LOGS=separate $(MAKE) e2e
 
 release-e2e: build ## e2e with the release binary, including the tests marked `extended`
 	QUORATE_BINARY=$(abspath $(BINARY)) $(MAKE) e2e MARKS=

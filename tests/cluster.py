@@ -35,7 +35,10 @@ NO_FAILOVER = ["heartbeat-interval=150", "election-timeout-min=10000", "election
 # With QUORATE_SHARDS=4 in the environment, which nodes inherit, every cluster that a test founds has so many.
 SHARDS = int(os.environ.get("QUORATE_SHARDS", 1))
 # Most tests with shards are about several logs. A setting of a test wins over this, and None in its environment removes it.
-ENVIRONMENT = {"RUST_BACKTRACE": "1", "QUORATE_SHARD_LOGS": os.environ.get("QUORATE_SHARD_LOGS", "separate")}
+SHARD_LOGS = os.environ.get("QUORATE_SHARD_LOGS", "separate")
+ENVIRONMENT = {"RUST_BACKTRACE": "1", "QUORATE_SHARD_LOGS": SHARD_LOGS}
+# The number of logs of a cluster whose test sets neither parameter.
+LOGS = SHARDS if SHARD_LOGS == "separate" else 1
 
 
 def binary():
@@ -313,7 +316,8 @@ class Cluster:
         """Until the leaders of further shards are where they stay."""
 
         def is_spread(node):
-            led = collections.Counter(as_map(shard)["leader"] for shard in node.ask("QUORATE", "SHARDS"))
+            leaders = {shard["log"]: shard["leader"] for shard in map(as_map, node.ask("QUORATE", "SHARDS"))}
+            led = collections.Counter(leaders.values())
             counts = [led[other.number] for other in self.nodes]
             return None not in led and max(counts) - min(counts) <= 1
 

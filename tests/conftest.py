@@ -12,7 +12,7 @@ from application import Application
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from cluster import NO_FAILOVER, REPOSITORY, SLOW_ELECTIONS, Cluster  # noqa: E402
+from cluster import NO_FAILOVER, REPOSITORY, SHARD_LOGS, SLOW_ELECTIONS, Cluster  # noqa: E402
 
 LOG_TAIL_CHARACTERS = 6_000
 FIGURES = "figures"
@@ -26,6 +26,11 @@ def pytest_addoption(parser):
     parser.addoption(
         "--long", action="store_true", help="the full number of kills, and limits on time (or QUORATE_LONG=1)"
     )
+
+
+def pytest_runtest_setup(item):
+    if SHARD_LOGS != "separate" and item.get_closest_marker("separate_logs"):
+        pytest.skip("needs separate logs: `make sharded-separate` runs it")
 
 
 @pytest.fixture(scope="session")

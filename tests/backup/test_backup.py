@@ -13,7 +13,7 @@ import time
 from datetime import UTC, datetime
 
 import pytest
-from cluster import PATIENCE, SHARDS, binary, eventually
+from cluster import LOGS, PATIENCE, binary, eventually
 from resp_client import ErrorReply
 from test_shards import grow
 
@@ -96,7 +96,7 @@ def test_a_copy_of_a_folder_undoes_a_flushall(server, tmp_path):
     with server.connect() as connection:
         connection.pipeline([("SET", f"k:{n}", n) for n in range(300)])
         # One entry of the log may hold all of these. Over several shards they are one transaction.
-        if SHARDS > 1:
+        if LOGS > 1:
             connection.call("SET", "last", 1)
         connection.pipeline([("SET", "last", 1), ("FLUSHALL",), ("SET", "k:1", "newer")])
     server.terminate()
@@ -142,7 +142,7 @@ def now():
 
 def state_of(node):
     """How to ask `quorate restore` for what a node has now, and what it says then. No entry names a moment of several shards."""
-    if SHARDS > 1:
+    if LOGS > 1:
         return ["--time", now()], f"whole: {node.call('DBSIZE')} keys"
     index, digest = node.digest()
     return ["--before", f"{index + 1}:1"], f"entry {index}, digest {digest}"
@@ -224,6 +224,7 @@ def renaming(node, count):
     assert not failed
 
 
+@pytest.mark.separate_logs
 def test_shards_come_back_as_of_one_moment(make_cluster, tmp_path):
     node = make_cluster().add("--shards", "1", join=False)
     node.wait_answers()

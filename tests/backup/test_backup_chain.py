@@ -163,6 +163,7 @@ def test_a_damaged_location_gives_the_state_that_it_claims_or_names_what_is_miss
     assert outcomes == {0, 1}
 
 
+@pytest.mark.separate_logs
 def test_a_moment_in_a_gap_of_shard_0_is_refused_although_no_log_follows(make_cluster, tmp_path):
     place = tmp_path / "backups"
     (node,) = saving(make_cluster(["shards=2"]), place)

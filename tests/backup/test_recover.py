@@ -5,7 +5,7 @@ import shutil
 import subprocess
 
 import pytest
-from cluster import PATIENCE, SHARDS, Node, binary
+from cluster import LOGS, PATIENCE, Node, binary
 from test_shards import grow
 
 ENTRIES = 120
@@ -167,6 +167,7 @@ def test_a_damaged_log_is_reported_and_cut_only_if_asked(stopped):
     assert all(node.call("EXISTS", f"k:{n}") == (1 if n < kept else 0) for n in range(ENTRIES)), "a prefix is kept"
 
 
+@pytest.mark.separate_logs
 def test_shards_go_on_from_a_cut_log_without_half_a_transaction(make_cluster):
     node = make_cluster().add("--shards", "4", join=False)
     node.wait_answers()
@@ -183,6 +184,7 @@ def test_shards_go_on_from_a_cut_log_without_half_a_transaction(make_cluster):
     assert int(value) < 39 and node.call("DEL", *keys) == 12
 
 
+@pytest.mark.separate_logs
 def test_a_folder_goes_back_to_before_its_shards_and_gets_new_ones(make_cluster):
     node = make_cluster().add("--shards", "1", join=False)
     node.wait_answers()
@@ -203,7 +205,7 @@ def test_a_copy_of_a_folder_goes_back_to_before_a_flushall(cluster, tmp_path):
     with cluster.leader().connect() as connection:
         for n in range(ENTRIES):
             assert connection.call("SET", f"k:{n}", "v") == "OK"
-        if SHARDS > 1:  # there, what is sent in one go is one transaction
+        if LOGS > 1:  # there, what is sent in one go is one transaction
             connection.call("SET", "last", "1")
         # In one go: what was acknowledged before the mistake may stand in the same entry.
         assert connection.pipeline([("SET", "last", "1"), ("FLUSHALL",), ("SET", "after", "1")]) == ["OK"] * 3

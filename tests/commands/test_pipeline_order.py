@@ -60,6 +60,7 @@ def talk(node, number, stop):
 
 
 @pytest.mark.parametrize(("nodes", "setting"), [(3, "pipeline-order=slot"), (4, "shard-placement=spread")])
+@pytest.mark.separate_logs
 def test_replies_fit_their_commands(make_cluster, nodes, setting):
     cluster = make_cluster(["shards=1", "write-timeout=50000", setting]).start(nodes)
     first, stop = cluster.nodes[0], threading.Event()

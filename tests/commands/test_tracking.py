@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 import pytest
-from cluster import SHARDS, eventually
+from cluster import LOGS, eventually
 from resp_client import ErrorReply
 
 sys.path.insert(0, str(Path(__file__).parent.parent / "compat"))
@@ -192,9 +192,9 @@ def test_what_is_asked_for(cluster):
         resp2.call("CLIENT", "TRACKING", "ON", "BCAST")
         assert resp2.call("CLIENT", "TRACKINGINFO")[5] == [b""]
     other.call("FLUSHALL")
-    assert all(client.push() == [b"invalidate", None] for _ in range(SHARDS))
+    assert all(client.push() == [b"invalidate", None] for _ in range(LOGS))
     other.call("FLUSHALL")
-    assert all(client.push() == [b"invalidate", None] for _ in range(SHARDS))
+    assert all(client.push() == [b"invalidate", None] for _ in range(LOGS))
     assert client.silent() == []
     client.call("CLIENT", "TRACKING", "OFF")
     # OPTIN and OPTOUT.

@@ -211,6 +211,7 @@ def test_redis_py_cluster(node, protocol, replicas):
     c.close()
 
 
+@pytest.mark.separate_logs
 def test_the_url_of_any_node_finds_the_leader(cluster):
     for n in cluster.nodes:
         with n.connect() as c:

@@ -11,12 +11,12 @@ import random
 
 import pytest
 
-from cluster import SHARDS
+from cluster import LOGS
 from resp import Incomplete, Raw, encode, parse
 from servers import LONG, wait_for
 
 # Who waits for keys of several shards is served in another order: docs/guides/sharding.md.
-TAG = "{t}" if SHARDS > 1 else ""
+TAG = "{t}" if LOGS > 1 else ""
 LISTS, SETS, STREAMS = ([TAG + key for key in keys] for keys in (["l1", "l2", "l3"], ["z1", "z2"], ["s1", "s2"]))
 WAITERS, WRITERS = 6, 2
 # What is blocked in Redis stays so for the whole of a scenario unless it is served: no clocks are compared.

@@ -61,7 +61,7 @@ ROWS = [pytest.param(name, marks=[] if name in BASIC else [pytest.mark.extended]
 
 
 def start(cluster, kind):
-    cluster.settings += {"sharded": ["shards=2"], "spread": ["shards=5", "shard-placement=spread"]}.get(kind, ["shards=1"])
+    cluster.settings += {"sharded": ["shards=2", "shard-logs=separate"], "spread": ["shards=5", "shard-placement=spread"]}.get(kind, ["shards=1"])
     if kind == "threaded":
         cluster.environment["QUORATE_RESTLESS"] = "yes"
         cluster.add("--cores", "2").wait_answers()

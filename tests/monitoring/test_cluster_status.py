@@ -79,6 +79,7 @@ def test_a_warning_stays_until_there_are_enough_voters_and_names_the_node_that_r
 
 @pytest.mark.slow_elections
 @pytest.mark.parametrize("bug", [None, "MoveIgnoresDiskSpace"])
+@pytest.mark.separate_logs
 def test_a_move_waits_while_writes_are_refused(make_cluster, bug):
     cluster = make_cluster(["shards=1"])
     cluster.environment = {"QUORATE_INJECT_BUG": bug} if bug else {}

@@ -10,7 +10,7 @@ from cluster import REPOSITORY, eventually
 from load import Load
 from resp_client import ErrorReply, as_map
 
-pytestmark = pytest.mark.slow_elections
+pytestmark = [pytest.mark.slow_elections, pytest.mark.separate_logs]
 
 
 def ask(node, line):

@@ -14,6 +14,9 @@ from cluster import binary, eventually
 from load import Load
 from resp_client import ErrorReply
 
+# test_shared_log.py covers the other layout.
+pytestmark = pytest.mark.separate_logs
+
 KEYS = [f"account{n}" for n in range(8)]
 
 
