@@ -29,32 +29,10 @@ LLVM ?= /usr/lib/llvm-$(shell rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/
 SECONDS ?= 10
 COVERAGE ?= target/coverage
 
-# The files that ruff checks. Add every new Python file.
-PYTHON_SOURCES := \
-	bench/active_regions.py bench/backup.py bench/compare.py bench/cores.py bench/drawing.py bench/entry.py bench/floor.py bench/generator.py bench/groups.py bench/importing.py \
-	bench/jobs.py bench/load.py bench/moving.py bench/node_instructions.py bench/regions.py bench/restart.py bench/servers.py bench/sharded.py \
-	bench/shards.py bench/stampede.py bench/tails.py bench/tls.py \
-	clients/python/quorate examples/*.py examples/shop/*.py tests/backup/backups.py tests/backup/mock_s3.py tests/backup/test_backup.py \
-	tests/backup/test_backup_chain.py tests/backup/test_backup_store.py tests/backup/test_object_stores.py tests/clients/python/dramatiq_app.py \
-	tests/clients/python/locks_and_limits.py tests/clients/python/redis_sentinel.py tests/commands/test_admission.py \
-	tests/commands/test_generic_paths.py tests/commands/test_members.py tests/commands/test_pipeline_order.py tests/commands/test_reference.py tests/compat/newer_commands.py \
-	tests/compat/newer_run.py tests/compat/test_newer.py tests/compat/test_newer_random.py tests/configuration/test_addresses.py \
-	tests/configuration/test_changed_settings.py tests/configuration/test_configuration.py tests/configuration/test_parameters.py \
-	tests/configuration/test_redis_files.py tests/deploy/*.py tests/golden/*.py tests/injected_bugs.py tests/layers.py tests/links.py \
-	tests/log_arguments.py tests/matrix/*.py tests/migration/*.py tests/monitoring/*.py tests/operations/*.py tests/patterns/*.py tests/patterns/programs/*.py \
-	tests/raft/test_bootstrap.py tests/raft/test_distance.py tests/raft/test_folders.py tests/raft/test_placement.py \
-	tests/raft/test_missing_files.py tests/raft/test_repair.py tests/regions/*.py tests/routing/*.py \
-	tests/security/test_certificates.py tests/security/test_rotation.py tests/security/test_tls.py tests/sharding/*.py tests/store.py \
-	tests/configuration/test_file_limits.py tests/memory/test_relayed_replies.py \
-	tests/clients/bus_relay.py tests/clients/test_unavailable_leader.py tests/security/test_secret_parameters.py \
-	tests/clients/python/cluster_mode.py tests/clients/test_cluster_mode_clients.py tests/compat/test_newer_core.py \
-	tests/memory/test_amplification.py tests/memory/test_old_values.py tests/memory/test_reply_paths.py tests/transfer.py tests/upgrade/*.py tests/variety.py
-
-# The files that mypy checks. Test cases need no type annotations.
-PYTHON_TYPED := \
-	tests/monitoring/browser.py \
-	tests/injected_bugs.py tests/layers.py tests/links.py tests/log_arguments.py clients/python/quorate tests/clients/python/dramatiq_app.py \
-	tests/clients/python/cluster_mode.py tests/clients/python/locks_and_limits.py tests/operations/runbook*.py $(filter bench/% examples/%,$(PYTHON_SOURCES))
+# ruff and mypy find *.py themselves, but not the scripts that only their first line identifies as Python.
+PYTHON_SCRIPTS = $(shell git grep --untracked -nI '^.!/.*python' -- ':!*.py' | sed -n 's/^\([^:]*\):1:.*/\1/p')
+# mypy checks tests/ separately, with pytest's import path, because bench/ has modules of the same names.
+TESTS_IMPORT_PATH = clients/python$(shell sed -n '/^pythonpath =/ { s///; s| |:tests/|gp }' tests/pytest.ini)
 
 # The released commits, newest last. A release's binary is built unless QUORATE_RELEASED names one.
 RELEASES := 9da9938 e05e00e b60eeed
@@ -103,10 +81,10 @@ style: tools
 	./tests/layers.py
 	./tests/injected_bugs.py --check
 	./tests/log_arguments.py
-	@.venv/bin/ruff check --quiet $(PYTHON_SOURCES)
-	@.venv/bin/mypy --strict --allow-untyped-calls --follow-imports=silent $(PYTHON_TYPED)
-	tests/dashboard/node_modules/.bin/eslint -c tests/dashboard/eslint.config.mjs crates/admin/src/dashboard tests/dashboard/*.mjs \
-		clients/javascript tests/clients/node/wrapper.mjs tests/patterns/programs examples bench/jobs.mjs
+	.venv/bin/ruff check --quiet . $(PYTHON_SCRIPTS)
+	.venv/bin/mypy --exclude '^tests/' . $(filter-out tests/%,$(PYTHON_SCRIPTS))
+	MYPYPATH=$(TESTS_IMPORT_PATH) .venv/bin/mypy tests $(filter tests/%,$(PYTHON_SCRIPTS))
+	tests/dashboard/node_modules/.bin/eslint -c tests/dashboard/eslint.config.mjs .
 	clients/javascript/generate-types --check
 	tests/dashboard/node_modules/.bin/tsc -p tests/patterns/programs
 	tests/dashboard/node_modules/.bin/tsc -p tests/dashboard
