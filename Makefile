@@ -79,6 +79,7 @@ advisories: tools ## vulnerable and yanked dependencies; downloads the RustSec d
 style: tools
 	./tests/links.py
 	./tests/layers.py
+	./tests/command_names.py
 	./tests/injected_bugs.py --check
 	./tests/log_arguments.py
 	.venv/bin/ruff check --quiet . $(PYTHON_SCRIPTS)

@@ -29,10 +29,10 @@
 //!
 //! # Writing a command
 //!
-//! Add a row to `command/table/mod.rs` and a handler to the file of its data type:
+//! Add a record to `command/table/` and a handler to the file of its data type:
 //!
 //! ```ignore
-//! pub(super) fn strlen(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+//! pub(crate) fn strlen(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
 //!     reply.count(ctx.get_string(ctx.arg(1))?.map_or(0, Str::len));
 //!     Ok(())
 //! }

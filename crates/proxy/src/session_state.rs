@@ -134,6 +134,7 @@ impl SessionState {
     pub(crate) fn record(&mut self, line: &[&[u8]]) {
         let name = line[0].to_ascii_lowercase();
         self.is_logged_in = true;
+        // By name: the name is the key under which a later command replaces this one.
         let (property, line) = match (&name[..], line) {
             (b"reset", _) => return *self = Self::default(),
             (b"hello", [_]) => return,

@@ -243,6 +243,7 @@ impl Pending<'_> {
     fn push_command(&mut self, args: &[&[u8]]) -> anyhow::Result<()> {
         let Follower { shared, slots, .. } = self.follower;
         let name = args[0][..args[0].len().min(64)].to_ascii_lowercase();
+        // By name: the source has commands that the table lacks.
         match (&name[..], args) {
             (b"multi" | b"exec", _) => self.is_in_multi = name == b"multi",
             (b"select", [_, db]) => {

@@ -161,6 +161,7 @@ impl State {
                 Item::Command => {
                     let (db, args) = lines.take();
                     match lane {
+                        // By name: only the injected bug needs it.
                         Lane::Writes if is_injected(Bug::PipelinedReadIgnoresLock) && args[0] == b"GET" => {
                             self.replica().read_behind_writes(&self.client, db, &args)
                         }
