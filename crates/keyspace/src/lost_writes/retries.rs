@@ -47,16 +47,30 @@ impl Keyspace {
         let (request, lost) = parse_result(words).ok()?;
         let (sessions, (session, n)) = (&self.meta.sessions, request.pair());
         let result = sessions.result(session, n);
-        if result.map_or_else(|| sessions.local_retries.contains(session, n), |done| done.hash == lost.hash) {
+        if result.is_some_and(|done| done.hash == lost.hash && done.reply.as_deref() == Some(REPLY_LOST)) {
+            // An interrupted replay has applied it. Unlike a retry, that has not added its jobs and stream entries, which end the file.
+            Some(Replay::Script(b"return 0".to_vec()))
+        } else if result
+            .map_or_else(|| sessions.local_retries.contains(session, n), |done| done.hash == lost.hash)
+        {
             Some(Replay::Script([SCRIPT_START, FUNCTION_START, b"return 0", tail].concat()))
-        } else if self.level().forks_by_timeline || !self.level().supports_once || result.is_some() {
+        } else if !self.level().supports_once || result.is_some() {
             None
         } else if sessions.accepts(session, n) {
             let line = [&[&b"\0done"[..]], words, &[REPLY_LOST]].concat();
-            Some(Replay::Record(line.into_iter().map(<[u8]>::to_vec).collect()))
+            (!self.level().forks_by_timeline)
+                .then(|| Replay::Record(line.into_iter().map(<[u8]>::to_vec).collect()))
         } else {
-            (session > sessions.local_retries.fork).then(|| Replay::Script([source, REPORT_UNKNOWN].concat()))
+            (session > sessions.local_retries.fork.max(sessions.retries.fork))
+                .then(|| Replay::Script([source, REPORT_UNKNOWN].concat()))
         }
+    }
+
+    /// Whether the request of a [`Replay::Record`] has got a result meanwhile.
+    #[must_use]
+    pub fn was_retried(&self, record: &[&[u8]]) -> bool {
+        let request = parse_result(&record[1..]).map(|(request, _)| request.pair());
+        request.is_ok_and(|(session, n)| self.meta.sessions.result(session, n).is_some())
     }
 
     /// Notes whether the running transaction returns data, or stores it in another key.

@@ -100,6 +100,8 @@ pub struct Connection {
     pub(crate) memory: ConnectionMemory,
     /// The last reply was an error.
     pub(crate) failed: Cell<bool>,
+    /// That error was CONFLICT or WRONGTYPE, so the command has run.
+    pub(crate) failed_on_data: Cell<bool>,
     /// The REPLCONF options of a Redis replica.
     pub(crate) replconf: Cell<ReplconfOptions>,
     /// Client-side caching.
@@ -158,6 +160,7 @@ impl Connection {
             frees_buffers: Cell::new(false),
             memory: held,
             failed: Cell::new(false),
+            failed_on_data: Cell::new(false),
             replconf: Cell::default(),
             tracked: RefCell::default(),
             tracking,

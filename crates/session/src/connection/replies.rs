@@ -67,6 +67,10 @@ impl Connection {
     pub(super) fn complete_reply(&self, out: &mut Vec<u8>, start: usize) {
         let failed = out.get(start) == Some(&b'-');
         self.failed.set(failed);
+        if failed {
+            self.failed_on_data
+                .set(out[start..].starts_with(b"-CONFLICT ") || out[start..].starts_with(b"-WRONGTYPE "));
+        }
         if failed && self.stats.record_error_reply(out[start + 1..].trim_ascii_end()) {
             self.traffic.errors.update(|total| total + 1);
         }

@@ -15,6 +15,10 @@ impl State {
         }
         match self.node.replica.with_keyspace(|k| k.plan_replay(self.connection.auth.user.get(), args))? {
             Replay::Script(script) => return Some(script),
+            // The reply of EXEC does not show at once that the script has not run.
+            Replay::Record(_)
+                if self.queue.is_some()
+                    && (self.connection.watched.get() > 0 || self.node.replica.memory_is_short()) => {}
             Replay::Record(line) => self.replayed.push(line),
         }
         None
@@ -28,9 +32,21 @@ impl State {
     /// Records the requests, unless they may have failed: another replay would skip them.
     pub(crate) async fn record_replayed(&mut self) {
         let (c, replica) = (&self.connection, &self.node.replica);
-        let is_applied = !c.closing.get() && !c.failed.get() && !replica.memory_is_short();
+        let is_applied = !c.closing.get() && (!c.failed.get() || c.failed_on_data.get());
         for line in self.replayed.drain(..).filter(|_| is_applied) {
-            replica.write_internal(&Vec::from_iter(line.iter().map(Vec::as_slice))).await;
+            let line = Vec::from_iter(line.iter().map(Vec::as_slice));
+            let request = format!("ONCE {} {}", line[1].escape_ascii(), line[2].escape_ascii());
+            if replica.with_keyspace(|k| k.was_retried(&line)) {
+                tracing::warn!(
+                    request,
+                    "a lost request was applied twice, because its client retried it during the replay"
+                );
+            } else if replica.write_internal(&line).await.starts_with(b"-") {
+                tracing::warn!(
+                    request,
+                    "a replayed request was not recorded, so a retry would apply it again"
+                );
+            }
         }
     }
 }

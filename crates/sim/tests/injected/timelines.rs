@@ -182,7 +182,10 @@ fn a_lost_removal_of_one_standby_node_prevents_no_takeover() {
 
 /// Three requests are lost at cluster version 7. The client retries one before the replay and one after it. `between` runs before the
 /// replay, with the session. Returns the errors of the replay, and how often a request was applied.
-fn replay_at_version_7(between: impl FnOnce(&mut SimCluster, i64)) -> (Vec<String>, i64) {
+fn replay_at_version_7(
+    is_interrupted: bool,
+    between: impl FnOnce(&mut SimCluster, i64),
+) -> (Vec<String>, i64) {
     let settings = Settings { learners: 3, has_standby: true, newest: Some(7), ..Settings::default() };
     let c = &mut SimCluster::down(0, 6, settings);
     start(c, [1, 4]);
@@ -203,7 +206,16 @@ fn replay_at_version_7(between: impl FnOnce(&mut SimCluster, i64)) -> (Vec<Strin
     start(c, [1]);
     c.run_for(10 * SECOND);
     let (machine, mut file, mut client) = (c.machine(1), Decoder::new(Limits::default()), c.connect(4));
-    file.feed(&c.world().disk(machine).read("data/lost-writes-1.resp").expect("east has rewound"));
+    let bytes = c.world().disk(machine).read("data/lost-writes-1.resp").expect("east has rewound");
+    if is_interrupted {
+        let mut start = Decoder::new(Limits::default());
+        start.feed(&bytes);
+        while call(c, 4, &["INCRBY orders 0"]) != Some(Value::Int(3)) {
+            let line = start.next().expect("RESP").expect("another request");
+            c.call(&mut client, &Vec::from_iter(line.iter()), SECOND).expect("a reply");
+        }
+    }
+    file.feed(&bytes);
     let mut errors = Vec::new();
     while let Some(line) = file.next().expect("RESP") {
         let reply = c.call(&mut client, &Vec::from_iter(line.iter()), SECOND).expect("a reply");
@@ -225,13 +237,18 @@ fn leave_the_window(c: &mut SimCluster, session: i64) {
 
 #[test]
 fn a_replay_at_cluster_version_7_applies_each_request_once() {
-    assert_eq!(replay_at_version_7(|_, _| {}), (vec![], 3));
-    assert_eq!(replay_at_version_7(leave_the_window), (vec![], 3));
+    assert_eq!(replay_at_version_7(false, |_, _| {}), (vec![], 3));
+    assert_eq!(replay_at_version_7(false, leave_the_window), (vec![], 3));
+}
+
+#[test]
+fn a_repeated_replay_adds_the_jobs_and_entries_that_an_interrupted_one_has_not() {
+    assert_eq!(replay_at_version_7(true, |_, _| {}), (vec![], 3));
 }
 
 #[test]
 fn a_replay_at_cluster_version_7_reports_requests_whose_retries_are_unknown() {
-    let (errors, _) = replay_at_version_7(|c, session| {
+    let (errors, _) = replay_at_version_7(false, |c, session| {
         leave_the_window(c, session);
         call(c, 4, &["SAVE"]);
         c.crash(4);

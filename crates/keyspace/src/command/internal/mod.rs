@@ -10,7 +10,7 @@ pub(crate) mod two_phase_commit;
 use quorate_data::error::CommandError;
 use quorate_inject::{Bug, is_injected};
 
-use super::internal::two_phase_commit::number;
+use self::two_phase_commit::number;
 use super::permissions::is_hash;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
