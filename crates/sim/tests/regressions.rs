@@ -252,3 +252,44 @@ fn a_dir_that_runs_twice_is_counted_once() {
         assert!(others[0].is_some() && others[0] == others[1], "seed {seed}: {digests:?}");
     }
 }
+
+/// Stalls a follower `stalls` times, each with `probes` requests of the other follower outstanding. Then pauses the leader, and returns how
+/// long a write takes.
+fn failover_after_stalls(seed: u64, stalls: u32, probes: u32) -> Duration {
+    let mut c = SimCluster::new(seed, 3);
+    c.run_for(SECOND + seed as u32 * 100 * MS);
+    let leader = c.leader().unwrap();
+    let (stalled, successor) = (c.machine(leader % 3 + 1), (leader + 1) % 3 + 1);
+    let (leader, mut writer, mut operators) = (c.machine(leader), c.connect(successor), Vec::new());
+    let mut probe_members = |c: &mut SimCluster| {
+        let mut client = c.connect(successor);
+        c.run_until(|_| client.is_connected(), SECOND);
+        client.send(&[b"QUORATE", b"NODE", b"LIST"]);
+        operators.push(client);
+    };
+    for _ in 0..stalls {
+        c.world().pause(stalled);
+        (0..probes).for_each(|_| probe_members(&mut c));
+        c.run_for(400 * MS);
+        c.world().resume(stalled);
+        c.run_for(350 * MS);
+    }
+    // Only the successor gets this entry, so only it can be elected.
+    c.world().network().block(leader, stalled);
+    assert_eq!(c.call(&mut writer, &[b"SET", b"k", b"1"], SECOND).unwrap().as_str(), Some("OK"));
+    c.world().pause(leader);
+    let began = c.now();
+    // When this probe of the leader is overdue, the estimate for the other follower determines the timeouts.
+    probe_members(&mut c);
+    assert_eq!(c.call(&mut writer, &[b"SET", b"k", b"2"], 10 * SECOND).unwrap().as_str(), Some("OK"));
+    c.now() - began
+}
+
+/// A node that resumed answered all outstanding requests late. Its peer took the delay for the round-trip time, and prolonged its election
+/// timeout when the leader failed.
+#[test]
+fn stalls_of_a_node_do_not_prolong_the_next_failover() {
+    let took = [(1, 3), (4, 1)]
+        .map(|(stalls, probes)| [0, 1, 2, 3, 4].map(|seed| failover_after_stalls(seed, stalls, probes)));
+    assert!(took.as_flattened().iter().all(|time| *time < 500 * MS), "{took:?}");
+}
