@@ -8,12 +8,32 @@ import selectors
 import socket
 import threading
 import time
+from typing import NamedTuple
 
 from resp_client import encode
 
 RECONNECT_PAUSE = 0.05
 # Errors by which the server promises that the write did not and will not happen. LOADING: the node has just started.
 NOT_APPLIED = ("NOQUORUM", "OVERLOADED", "LOADING")
+
+
+class Pause(NamedTuple):
+    """A time without an acknowledgement for one client. `began` is relative to the fault. Both are in seconds."""
+
+    seconds: float
+    began: float
+    node: str
+
+    def __str__(self) -> str:
+        return (
+            f"writes at {self.node} paused for {self.seconds:.3f} s, "
+            f"from {self.began:+.3f} s to {self.began + self.seconds:+.3f} s relative to the fault"
+        )
+
+
+def assert_pauses_below(pauses: list[Pause], limit: float) -> None:
+    too_long = [f"round {round}: {pause}" for round, pause in enumerate(pauses) if pause.seconds >= limit]
+    assert not too_long, f"the limit is {limit} s; " + "; ".join(too_long)
 
 
 class Writer:
@@ -188,12 +208,17 @@ class Load:
 
     def pause(self, nodes, since, until):
         """The longest time without an acknowledgement that any client of these nodes had, seconds."""
-        longest = 0.0
+        return self.longest_pause(nodes, since, until).seconds
+
+    def longest_pause(self, nodes, since: float, until: float) -> Pause:
+        """The same pause, with its start and its node. `since` is the time of the fault."""
+        longest = Pause(0.0, 0.0, "no node")
         for writer in self.of(nodes):
             times = [at for at, _ in list(writer.acked) if at <= until]
             first = next((i for i, at in enumerate(times) if at >= since), len(times))
             window = [*times[max(0, first - 1) :], until]
-            longest = max([longest, *(b - a for a, b in zip(window, window[1:]))])
+            node = str(writer.node)
+            longest = max([longest, *(Pause(b - a, a - since, node) for a, b in zip(window, window[1:]))])
         return longest
 
     def verify(self, node):

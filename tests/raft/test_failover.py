@@ -4,7 +4,7 @@ import statistics
 import time
 
 from cluster import eventually
-from load import Load
+from load import Load, assert_pauses_below
 
 CLIENTS = 20
 # How long the writing goes on before and after each fault, seconds.
@@ -14,7 +14,7 @@ PAUSE_LIMIT_S = {False: 5.0, True: 1.0}
 
 
 def report_pauses(figures, pauses, load, **more):
-    ms = [round(pause * 1000) for pause in pauses]
+    ms = [round(pause.seconds * 1000) for pause in pauses]
     figures(
         pauses_ms=ms, median_ms=round(statistics.median(ms)), max_ms=max(ms), acknowledged=load.acknowledged(), **more
     )
@@ -38,7 +38,7 @@ def test_kill_of_the_leader_is_a_pause(cluster, figures, long):
             leader.kill()
             wait_flowing(load, survivors)
             errors = load.errors(survivors, since=at)
-            pauses.append(load.pause(survivors, at, time.monotonic()))
+            pauses.append(load.longest_pause(survivors, at, time.monotonic()))
             assert not errors, f"clients of surviving nodes saw {errors[:5]}"
             leader.restart()
             cluster.wait_caught_up()
@@ -48,7 +48,7 @@ def test_kill_of_the_leader_is_a_pause(cluster, figures, long):
     for node in cluster.nodes:
         load.assert_kept(node)
     cluster.assert_digests_equal()
-    assert max(pauses) < PAUSE_LIMIT_S[long]
+    assert_pauses_below(pauses, PAUSE_LIMIT_S[long])
 
 
 def test_stop_of_the_leader_is_a_pause_and_it_steps_down(cluster, figures, long):
@@ -68,7 +68,7 @@ def test_stop_of_the_leader_is_a_pause_and_it_steps_down(cluster, figures, long)
             if long and round == 0:
                 time.sleep(LONGER_THAN_WRITE_TIMEOUT)
             wait_flowing(load, survivors)
-            pauses.append(load.pause(survivors, at, time.monotonic()))
+            pauses.append(load.longest_pause(survivors, at, time.monotonic()))
             errors = load.errors(survivors, since=at)
             assert not errors, f"clients of surviving nodes saw {errors[:5]}"
 
@@ -96,7 +96,7 @@ def test_stop_of_the_leader_is_a_pause_and_it_steps_down(cluster, figures, long)
     for node in cluster.nodes:
         load.assert_kept(node)
     cluster.assert_digests_equal()
-    assert max(pauses) < PAUSE_LIMIT_S[long]
+    assert_pauses_below(pauses, PAUSE_LIMIT_S[long])
 
 
 def check_answers(node, answers):

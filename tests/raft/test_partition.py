@@ -5,7 +5,7 @@ import time
 import network
 import pytest
 from cluster import eventually
-from load import Load
+from load import Load, assert_pauses_below
 from resp_client import ErrorReply
 
 CLIENTS = 20
@@ -65,7 +65,7 @@ def test_cut_of_the_leader(cluster, isolated, figures, long):
 
             since = time.monotonic()
             eventually(lambda: load.flowing(survivors, since), "clients of surviving nodes write")
-            pauses.append(load.pause(survivors, at, time.monotonic()))
+            pauses.append(load.longest_pause(survivors, at, time.monotonic()))
             errors = load.errors(survivors, since=at)
             assert not errors, f"clients of surviving nodes saw {errors[:5]}"
 
@@ -84,12 +84,12 @@ def test_cut_of_the_leader(cluster, isolated, figures, long):
             for connection in readers + lonely:
                 connection.close()
         load.stop()
-    ms = sorted(round_ms(pause) for pause in pauses)
+    ms = sorted(round_ms(pause.seconds) for pause in pauses)
     figures(pauses_ms=ms, median_ms=ms[len(ms) // 2], max_ms=ms[-1], acknowledged=load.acknowledged())
     for node in cluster.nodes:
         load.assert_kept(node)
     cluster.assert_digests_equal()
-    assert max(pauses) < PAUSE_LIMIT_S[long]
+    assert_pauses_below(pauses, PAUSE_LIMIT_S[long])
 
 
 def test_a_follower_that_was_cut_off_comes_back_without_an_election(cluster, isolated):
@@ -111,7 +111,7 @@ def test_a_follower_that_was_cut_off_comes_back_without_an_election(cluster, iso
         eventually(lambda: cut.call("GET", "k") == b"after", "it answers again")
         cluster.wait_caught_up()
         time.sleep(0.5)
-        errors, pause = load.errors(), load.pause(rest, 0, time.monotonic())
+        errors, pause = load.errors(), load.longest_pause(rest, 0, time.monotonic())
         load.stop()
     assert cluster.terms() == terms, "it brought an election with it"
     assert cluster.leader() is leader
