@@ -124,7 +124,7 @@ impl Interpreter {
         finish: &mut Finish<'_>,
     ) -> Result<(), String> {
         let vm = self.execute(code, invocation.work(code.sha), run, call, finish)?;
-        let vm = vm.as_ref().unwrap_or(&self.vm);
+        let vm = vm.as_deref().unwrap_or(&self.vm);
         self.steps = vm.steps();
         if let Some(lines) = lines {
             lines.append(&mut vm.lines().borrow_mut());
@@ -148,7 +148,7 @@ impl Interpreter {
             failed = result.err();
             Ok(())
         })?;
-        let registered = vm.as_ref().unwrap_or(&self.vm).registered();
+        let registered = vm.as_deref().unwrap_or(&self.vm).registered();
         Ok(failed.map_or(Ok(registered), Err))
     }
 
@@ -160,7 +160,7 @@ impl Interpreter {
         run: RunOptions,
         call: &mut Call<'_>,
         finish: &mut Finish<'_>,
-    ) -> Result<Option<Vm>, String> {
+    ) -> Result<Option<Box<Vm>>, String> {
         self.replies.begin();
         match compiled(&self.vm, &mut self.compiled, code) {
             Ok(function) => {
@@ -176,7 +176,7 @@ impl Interpreter {
         let function = compile_dedicated(&dedicated, code)?;
         let done = dedicated.run(&function, work, run, &mut self.replies, call, finish);
         assert!(done, "a run cannot outgrow a dedicated interpreter");
-        Ok(Some(dedicated))
+        Ok(Some(Box::new(dedicated)))
     }
 }
 

@@ -275,7 +275,7 @@ impl Scripts {
 
     /// Checks out the interpreter for one run. Return it with [`Self::return_interpreter`].
     pub fn take_interpreter(&self, level: &'static Behaviour) -> Box<Interpreter> {
-        let kept = self.interpreter.take().filter(|kept| kept.level() == level);
+        let kept = self.interpreter.take().filter(|kept| kept.level().level == level.level);
         kept.unwrap_or_else(|| Box::new(Interpreter::new(level)))
     }
 

@@ -518,6 +518,7 @@ impl<'a> BatchReader<'a> {
     ///
     /// # Errors
     /// If the bytes are not a valid element.
+    #[inline(always)]
     pub fn next_element(&mut self) -> Result<Option<Element<'a>>, BatchError> {
         if self.rest.is_empty() {
             return Ok(None);
@@ -564,6 +565,7 @@ impl<'a> BatchReader<'a> {
         }
     }
 
+    #[inline(always)]
     fn take_command(&mut self) -> Result<(usize, Args<'a>), BatchError> {
         let db = self.take_usize()?;
         let count = self.take_count(1)?;

@@ -23,6 +23,7 @@ use crate::command::invoke::{Call, Source};
 use crate::command::reply::{Reply, ReplyKind};
 use crate::command::scripts::shebang;
 use crate::command::{self, Command, Control, Flags, Handler};
+use crate::state::key::KnownHash;
 use crate::state::keyspace::Keyspace;
 
 type Outcome = Result<(), CommandError>;
@@ -278,6 +279,8 @@ pub(crate) struct ScriptCalls<'a> {
     kind: ReplyKind,
     /// The keyspace hits and misses of the script.
     lookups: &'a LookupStats,
+    /// The first key of the script and its hash, if apply has computed that.
+    first_key: Option<(&'a [u8], u64)>,
     /// Observes the calls.
     meter: Option<&'a dyn Meter>,
 }
@@ -294,6 +297,9 @@ impl<'a> ScriptCalls<'a> {
         let read_only = declared_flags.no_writes;
         let can_undo = ctx.keyspace.can_undo();
         let keyspace = &mut *ctx.keyspace;
+        // A workspace must see each lookup.
+        let first_key = ctx.args.get(3).filter(|_| keyspace.access_set.is_none());
+        let first_key = first_key.and_then(|key| Some((*key, keyspace.known_hash.of(key)?)));
         Self {
             keyspace,
             db,
@@ -307,6 +313,7 @@ impl<'a> ScriptCalls<'a> {
             written: 0,
             kind: ReplyKind::Read,
             lookups: &ctx.lookups,
+            first_key,
             meter,
         }
     }
@@ -419,10 +426,17 @@ impl<'a> ScriptCalls<'a> {
         if matches!(command.handler, Handler::Write(_) | Handler::SessionOrWrite(_)) {
             self.kind = ReplyKind::Write;
         }
+        if let (Some((first, hash)), Some(key)) = (self.first_key, args.get(1))
+            && first == *key
+        {
+            self.keyspace.known_hash = KnownHash::new(key, hash);
+        }
         self.sleep_ms += self
             .keyspace
             .invoke(command, Call { db, args, seed, source: Source::Command(self.lookups) }, reply)
             .sleep_ms;
+        // Lua may reuse the address of the key.
+        self.keyspace.known_hash = KnownHash::default();
         if command.control == Control::Select {
             self.db = crate::command::server::connection::parse_db(args[1], self.keyspace.databases())
                 .unwrap_or(db);
