@@ -111,7 +111,7 @@ def test_a_follower_that_was_cut_off_comes_back_without_an_election(cluster, iso
         eventually(lambda: cut.call("GET", "k") == b"after", "it answers again")
         cluster.wait_caught_up()
         time.sleep(0.5)
-        errors, pause = load.errors(), load.longest_pause(rest, 0, time.monotonic())
+        errors, pause = load.errors(), load.pause(rest, 0, time.monotonic())
         load.stop()
     assert cluster.terms() == terms, "it brought an election with it"
     assert cluster.leader() is leader
