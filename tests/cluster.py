@@ -36,7 +36,9 @@ NO_FAILOVER = ["heartbeat-interval=150", "election-timeout-min=10000", "election
 SHARDS = int(os.environ.get("QUORATE_SHARDS", 1))
 # Most tests with shards are about several logs. A setting of a test wins over this, and None in its environment removes it.
 SHARD_LOGS = os.environ.get("QUORATE_SHARD_LOGS", "separate")
-ENVIRONMENT = {"RUST_BACKTRACE": "1", "QUORATE_SHARD_LOGS": SHARD_LOGS}
+# A virtual machine's wall clock steps when it resumes. By default a single node ignores the step, and then disagrees with the test and
+# with every node that starts later.
+ENVIRONMENT = {"RUST_BACKTRACE": "1", "QUORATE_SHARD_LOGS": SHARD_LOGS, "QUORATE_CLOCK_STEP_MAX": "3600000"}
 # The number of logs of a cluster whose test sets neither parameter.
 LOGS = SHARDS if SHARD_LOGS == "separate" else 1
 
