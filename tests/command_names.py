@@ -18,13 +18,35 @@ NAME_TEST = re.compile(
     rf"(?:match |matches!\(|contains\(&)\s*\(?{NAME}|{NAME}(?: [=!]= |\.(?:starts_with|ends_with|contains|strip_))"
     rf'|{FIRST_WORD}(?: [=!]= |\.eq_ignore_ascii_case\()b"\w|match &?{FIRST_WORD}\.to_ascii'
 )
+# Alternatives of a pattern, or three elements of an array.
+LITERAL = r'b?"[\w|-]+"'
+LITERALS = re.compile(rf"{LITERAL}(?:\s*\|\s*{LITERAL})+|{LITERAL}(?:,\s*{LITERAL}){{2,}}")
+RECORD = re.compile(r'\(\s*[A-Z_]+,\s*"([a-z_|-]+)"')
+TABLE = CRATES / "keyspace/src/command/table"
+COMMANDS = {name for path in TABLE.glob("*.rs") for name in RECORD.findall(path.read_text())}
+
+
+def indentation(line: str) -> int:
+    return len(line) - len(line.lstrip())
+
+
+def has_reason(lines: list[str], at: int) -> bool:
+    """Whether a reason precedes the line, or one of the blocks around it."""
+    depth = indentation(lines[at]) + 1
+    for start in range(at, 0, -1):
+        if lines[start].strip() and indentation(lines[start]) < depth:
+            depth = indentation(lines[start])
+            if REASON in lines[start - 1]:
+                return True
+    return False
 
 
 def unexplained(code: str) -> list[int]:
-    """The numbers of the lines that test a name and do not follow a reason."""
+    """The numbers of the lines that test or list names and do not follow a reason."""
     lines = code.split("\n")
-    found = (code.count("\n", 0, test.start()) for test in NAME_TEST.finditer(code))
-    return [at + 1 for at in found if REASON not in lines[at - 1]]
+    tests = (code.count("\n", 0, test.start()) for test in NAME_TEST.finditer(code))
+    lists = (code.count("\n", 0, found.start()) for found in LITERALS.finditer(code) if set(found[0].split('"')[1::2]) <= COMMANDS)
+    return sorted({at + 1 for at in tests if REASON not in lines[at - 1]} | {at + 1 for at in lists if not has_reason(lines, at)})
 
 
 def main() -> None:

@@ -400,3 +400,13 @@ fn no_damaged_payload_breaks_a_replica() {
         assert!(outcomes.iter().all(|count| *count > 10), "{}: {outcomes:?}", of.name);
     }
 }
+
+/// The compiler does not ask for a new type's snapshot builder or `DUMP` reader. The rows of this file run both.
+#[test]
+fn every_type_has_a_row() {
+    let variants = include_str!("../../data/src/value.rs").split("pub enum Value {").nth(1).unwrap();
+    let variants = variants.lines().take_while(|line| *line != "}").filter(|line| line.ends_with("),"));
+    let names = TYPES.iter().map(|row| built(row.build).run_args(0, &[b"TYPE", KEY.as_bytes()]));
+    let names = std::collections::BTreeSet::from_iter(names);
+    assert_eq!(names.len(), variants.count(), "TYPES has only {names:?}");
+}

@@ -295,6 +295,7 @@ impl Destination for Pending<'_> {
     }
 
     fn push(&mut self, args: &[&[u8]]) -> anyhow::Result<()> {
+        // By name: the source sends these by itself, for expiry or a cached estimate.
         let may_be_no_write = ["del", "unlink", "hdel", "srem", "pfcount"]
             .iter()
             .any(|name| args[0].eq_ignore_ascii_case(name.as_bytes()));

@@ -9,7 +9,7 @@ use std::rc::Rc;
 
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch::BatchBuilder;
-use quorate_keyspace::command::{Command, Handler};
+use quorate_keyspace::command::{Command, Handler, resolve};
 use quorate_keyspace::{Keyspace, Reply, ShardSet, SlotMap, may_share_locks};
 use quorate_replica::{Client, CommandBuffer};
 
@@ -161,8 +161,10 @@ impl State {
                 Item::Command => {
                     let (db, args) = lines.take();
                     match lane {
-                        // By name: only the injected bug needs it.
-                        Lane::Writes if is_injected(Bug::PipelinedReadIgnoresLock) && args[0] == b"GET" => {
+                        Lane::Writes
+                            if is_injected(Bug::PipelinedReadIgnoresLock)
+                                && resolve(&args).is_ok_and(|command| !command.is_write()) =>
+                        {
                             self.replica().read_behind_writes(&self.client, db, &args)
                         }
                         Lane::Writes => self.replica().write(&self.client, db, &args),
