@@ -128,7 +128,7 @@ impl Keyspace {
     fn count_lookups(&self, lookups: &LookupStats, reply: &Reply<'_>) {
         let (hits, misses) = lookups.counts();
         let is_taken = || reply.meter().is_some_and(|meter| meter.takes_lookups(hits, misses));
-        if hits + misses > 0 && reply.has_client() && !is_taken() {
+        if hits + misses > 0 && reply.has_client() && !self.has_rerouted() && !is_taken() {
             self.counters.looked_up(hits, misses);
         }
     }
