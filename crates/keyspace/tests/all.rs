@@ -38,6 +38,7 @@ mod layout;
 mod leases;
 mod lists;
 mod locks;
+#[cfg(feature = "injected")]
 mod lost_writes;
 mod member_expiry;
 mod memory;

@@ -455,9 +455,28 @@ fn a_skipped_request_destroys_nothing_and_reports_a_wrong_order() {
 fn a_retry_after_the_replay_is_not_executed() {
     let session =
         apply(&mut Keyspace::new(16), START_MS, 0, &["ONCE"]).replace(|c: char| !c.is_ascii_digit(), "");
-    let mut fork = Fork::of("ONCE", "ONCE @ 1 INCR n", "");
-    assert!(fork.read(&format!("ONCE {session} 1 INCR n")).contains("its reply was lost in a takeover"));
-    assert_eq!(fork.read("GET n"), "1");
+    for (shared, earlier, request) in [
+        ("", "", "INCR n"),
+        ("XADD x * a b", "DEL x", "XADD x * c d"),
+        ("XADD y * a b", "RENAME y x", "XADD x * c d"),
+        ("QADD q old", "DEL q", "QADD q new"),
+    ] {
+        let mut fork = Fork::of(&format!("ONCE; {shared}"), &format!("{earlier}; ONCE @ 1 {request}"), "");
+        let reply = fork.read(&format!("ONCE {session} 1 {request}"));
+        assert!(reply.contains("its reply was lost in a takeover"), "{request}: {reply}");
+        assert_eq!(fork.differences(), [""; 0], "{request}");
+    }
+}
+
+#[test]
+fn restore_asking_has_the_condition_of_restore() {
+    const SCRIPT: &str = "EVAL redis.call(ARGV[1],'k',0,redis.call('DUMP','old')) 0";
+    for name in ["RESTORE", "RESTORE-ASKING"] {
+        let lost = format!("{SCRIPT} {name}");
+        assert_eq!(Fork::of("SET old 1", &lost, "").read("GET k"), "1", "{name}");
+        let mut fork = Fork::of("SET old 1", &lost, "SET k newer");
+        assert!(fork.has_conflict && fork.read("GET k") == "newer", "{name}");
+    }
 }
 
 #[test]

@@ -28,9 +28,17 @@ impl DeferredEffects {
         self.additions.len() - 1
     }
 
+    /// Notes an addition that is repeated even if its write is skipped. A request needs it to be recorded, so that no later retry runs.
+    pub(super) fn add_unconditional(&mut self, db: usize) {
+        if self.request.is_some() {
+            self.add(db);
+        }
+    }
+
     pub(super) fn add_entry(&mut self, at: &DbKey, id: StreamId) {
         if self.may_be_replaced(at) {
             self.added_entries.remove(at);
+            self.add_unconditional(at.0);
         } else {
             let number = self.add(at.0);
             self.added_entries.entry(at.clone()).or_default().insert(id, number);

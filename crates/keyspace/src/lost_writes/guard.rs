@@ -54,6 +54,8 @@ struct GuardedScript {
     keys: BTreeSet<Vec<u8>>,
     db: usize,
     has_long_step: bool,
+    /// The commands without keys that scripts may not call, such as ACL SETUSER. They follow the script, and have no condition.
+    outside: Vec<Line>,
 }
 
 impl GuardedScript {
@@ -78,7 +80,7 @@ impl GuardedScript {
         self.step(&[&[verb, (index + 1).to_string().as_bytes()], args].concat());
     }
 
-    /// `None` if a script cannot execute the command.
+    /// `None` if the command can run neither in the script nor after it.
     fn effect(&mut self, line: &Line) -> Option<()> {
         let mut decoder = Decoder::new(Limits::default());
         decoder.feed(Some(&line.bytes).filter(|bytes| fits_script(&[bytes]))?);
@@ -88,8 +90,9 @@ impl GuardedScript {
         self.keys.extend(keys_of(&words).map(<[u8]>::to_vec));
         match &words[..] {
             [b"EVAL", source, args @ ..] => self.call(b"CALL", source, args),
-            _ if named(&words)?.flags.contains(Flags::NOSCRIPT) => return None,
-            _ => self.step(&words),
+            _ if !named(&words)?.flags.contains(Flags::NOSCRIPT) => self.step(&words),
+            _ if keys_of(&words).next().is_none() => self.outside.push(line.clone()),
+            _ => return None,
         }
         Some(())
     }
@@ -170,6 +173,7 @@ impl Journal {
         let mut is_whole = self.events[start..]
             .iter()
             .all(|event| matches!(event, JournalEvent::Command(line) if script.effect(line).is_some()));
+        let outside = std::mem::take(&mut script.outside);
         script.select(db);
         let effect_bytes = script.bytes();
         is_whole &= effect_bytes <= SCRIPT_BYTES_MAX;
@@ -211,6 +215,7 @@ impl Journal {
         if is_whole {
             self.events.truncate(start);
             self.line(db, &line);
+            self.events.extend(outside.into_iter().map(JournalEvent::Command));
         }
     }
 }

@@ -73,6 +73,9 @@ impl DeferredEffects {
             numbers.iter().copied().filter(|number| old.is_none_or(|old| old.job(*number).is_none())),
         );
         let is_replaced = self.may_be_replaced(change.at);
+        if is_replaced && !added.is_empty() {
+            self.add_unconditional(change.at.0);
+        }
         let additions = Vec::from_iter(
             added.iter().filter(|_| !is_replaced).map(|number| (*number, self.add(change.at.0))),
         );

@@ -15,6 +15,10 @@ const IS_NEW_REQUEST: &[u8] = b"local reply = redis.pcall('ONCERESTORE', unpack(
 const REPORT_UNKNOWN: &[u8] = b" or redis.error_reply('CONFLICT ONCE ' .. ARGV[5] .. ' ' .. ARGV[6] .. \
     ' was applied, but this node does not know whether its client has retried it')";
 
+/// Replaces the script of a request that an earlier replay has applied. The other writes of the file are being applied twice.
+const REPORT_REPEATED: &[u8] = b"return redis.error_reply('CONFLICT ONCE ' .. ARGV[5] .. ' ' .. ARGV[6] .. \
+    ' was skipped, because an earlier replay has applied it')";
+
 /// What the gateway node does for a command that replays a lost ONCE request.
 pub enum Replay {
     /// It submits this script instead of the first argument.
@@ -48,8 +52,8 @@ impl Keyspace {
         let (sessions, (session, n)) = (&self.meta.sessions, request.pair());
         let result = sessions.result(session, n);
         if result.is_some_and(|done| done.hash == lost.hash && done.reply.as_deref() == Some(REPLY_LOST)) {
-            // An interrupted replay has applied it. Unlike a retry, that has not added its jobs and stream entries, which end the file.
-            Some(Replay::Script(b"return 0".to_vec()))
+            // It must not count as a retry: the earlier replay may not have added its jobs and stream entries, which end the file.
+            Some(Replay::Script(REPORT_REPEATED.to_vec()))
         } else if result
             .map_or_else(|| sessions.local_retries.contains(session, n), |done| done.hash == lost.hash)
         {

@@ -2,6 +2,8 @@
 //!
 //! A session forgets its numbers within seconds, and the lost writes may be replayed days later. Only requests that were in flight are
 //! retried, so their numbers are within one window of the first number that the session executes on the new timeline.
+//!
+//! After two takeovers, the retry is on the lost timeline, and the first attempt is among the last requests before the fork.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +14,7 @@ pub(crate) const WINDOW: u64 = 256;
 /// Beyond this many records, those of the oldest sessions are dropped.
 const RECORDS_MAX: usize = 65_536;
 
-/// A session, and the last token before a fork.
+/// A session, and the last token before a fork. For the requests before the fork, that token less 1.
 type RecordId = (u64, u64);
 
 /// A bit for each sequence number from `first` on.
@@ -46,7 +48,17 @@ impl ForkRetries {
         if session > self.fork || is_injected(Bug::ForkForgetsRetries) {
             return;
         }
-        let id = (session, self.fork);
+        self.set((session, self.fork), n);
+    }
+
+    /// Notes the numbers that a session remembers at the fork, highest first. They leave half of the records to the requests after it.
+    pub(crate) fn note_before_fork(&mut self, session: u64, numbers: impl Iterator<Item = u64>) {
+        if self.records.len() < RECORDS_MAX / 2 && !is_injected(Bug::ForkForgetsRetries) {
+            numbers.for_each(|n| self.set((session, self.fork.saturating_sub(1)), n));
+        }
+    }
+
+    fn set(&mut self, id: RecordId, n: u64) {
         let old = self.records.get(&id).copied();
         let mut new =
             old.unwrap_or(ExecutedNumbers { first: n.saturating_sub(WINDOW), ..ExecutedNumbers::default() });

@@ -53,7 +53,7 @@ impl Keyspace {
     pub(crate) fn skip_tokens_after_fork(&mut self, term: u64) {
         let level = self.level();
         if !level.forks_by_timeline && term / FORK_TERMS > self.meta.timed_term / FORK_TERMS {
-            self.meta.sessions.local_retries.fork = self.meta.last_token;
+            self.meta.sessions.begin_fork(self.meta.last_token, false);
         }
         let block = if level.forks_by_timeline { FORK_TERMS } else { TAKEOVER_TERMS };
         if term / block <= self.meta.timed_term / block
@@ -63,7 +63,7 @@ impl Keyspace {
             return;
         }
         if level.forks_by_timeline {
-            self.meta.sessions.retries.fork = self.meta.last_token;
+            self.meta.sessions.begin_fork(self.meta.last_token, true);
         }
         let (time_ms, first) = (self.meta.time_ms, first_token_of(term));
         let last = self.meta.last_token.max(time_ms * 1000);

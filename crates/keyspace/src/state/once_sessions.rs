@@ -154,6 +154,15 @@ impl OnceSessions {
         self.count(owner, added, freed);
     }
 
+    /// Starts the records of a fork, whose last token is `token`. Below cluster version 8 they are not replicated.
+    pub(crate) fn begin_fork(&mut self, token: u64, is_replicated: bool) {
+        let retries = if is_replicated { &mut self.retries } else { &mut self.local_retries };
+        retries.fork = token;
+        for (_, session) in self.by_use.iter().rev() {
+            retries.note_before_fork(*session, self.by_token[session].done.keys().rev().copied());
+        }
+    }
+
     /// Whether this timeline is known to have executed a request of a lost timeline too.
     fn has_executed(&self, (token, n): (u64, u64), hash: u64) -> bool {
         self.result(token, n).map_or_else(|| self.retries.contains(token, n), |done| done.hash == hash)

@@ -100,8 +100,8 @@ pub struct Connection {
     pub(crate) memory: ConnectionMemory,
     /// The last reply was an error.
     pub(crate) failed: Cell<bool>,
-    /// That error was CONFLICT or WRONGTYPE, so the command has run.
-    pub(crate) failed_on_data: Cell<bool>,
+    /// The last reply shows that a script or transaction may not have run: a refusal, or the null of an aborted EXEC in RESP2.
+    pub(crate) may_not_have_run: Cell<bool>,
     /// The REPLCONF options of a Redis replica.
     pub(crate) replconf: Cell<ReplconfOptions>,
     /// Client-side caching.
@@ -160,7 +160,7 @@ impl Connection {
             frees_buffers: Cell::new(false),
             memory: held,
             failed: Cell::new(false),
-            failed_on_data: Cell::new(false),
+            may_not_have_run: Cell::new(false),
             replconf: Cell::default(),
             tracked: RefCell::default(),
             tracking,

@@ -24,6 +24,9 @@ pub(crate) fn is_compound(command: &Command) -> bool {
     command.categories.contains(Categories::SCRIPTING) || command.has(Props::LARGE_REPLY)
 }
 
+/// The errors that a script returns after it has run.
+const DATA_ERRORS: [&[u8]; 3] = [b"-CONFLICT ", b"-WRONGTYPE ", b"-ERR "];
+
 impl Connection {
     /// Appends a reply to the output, or to a buffer that is sent later. Returns false if it has closed the connection instead.
     #[inline]
@@ -67,10 +70,10 @@ impl Connection {
     pub(super) fn complete_reply(&self, out: &mut Vec<u8>, start: usize) {
         let failed = out.get(start) == Some(&b'-');
         self.failed.set(failed);
-        if failed {
-            self.failed_on_data
-                .set(out[start..].starts_with(b"-CONFLICT ") || out[start..].starts_with(b"-WRONGTYPE "));
-        }
+        self.may_not_have_run.set(match failed {
+            true => !DATA_ERRORS.iter().any(|code| out[start..].starts_with(code)),
+            false => out.get(start..start + 2) == Some(b"*-"),
+        });
         if failed && self.stats.record_error_reply(out[start + 1..].trim_ascii_end()) {
             self.traffic.errors.update(|total| total + 1);
         }

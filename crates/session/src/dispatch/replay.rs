@@ -1,6 +1,7 @@
 //! The ONCE requests of a lost-writes file. See [`quorate_keyspace::Keyspace::plan_replay`].
 
 use quorate_keyspace::lost_writes::{Replay, replays_request};
+use quorate_resp::Protocol;
 
 use super::State;
 
@@ -15,13 +16,16 @@ impl State {
         }
         match self.node.replica.with_keyspace(|k| k.plan_replay(self.connection.auth.user.get(), args))? {
             Replay::Script(script) => return Some(script),
-            // The reply of EXEC does not show at once that the script has not run.
-            Replay::Record(_)
-                if self.queue.is_some()
-                    && (self.connection.watched.get() > 0 || self.node.replica.memory_is_short()) => {}
+            Replay::Record(_) if self.queue.is_some() && self.exec_may_hide_refusal() => {}
             Replay::Record(line) => self.replayed.push(line),
         }
         None
+    }
+
+    /// Whether the start of the reply to EXEC may not show that a script has not run. In RESP3 an abort looks like a script's null.
+    fn exec_may_hide_refusal(&self) -> bool {
+        let c = &self.connection;
+        c.watched.get() > 0 && c.protocol.get() == Protocol::Resp3 || self.node.replica.memory_is_short()
     }
 
     /// Whether [`Self::record_replayed`] must follow the last command.
@@ -29,10 +33,10 @@ impl State {
         !self.replayed.is_empty() && self.queue.is_none()
     }
 
-    /// Records the requests, unless they may have failed: another replay would skip them.
+    /// Records the requests, unless they may not have run: their clients must then be able to retry them.
     pub(crate) async fn record_replayed(&mut self) {
         let (c, replica) = (&self.connection, &self.node.replica);
-        let is_applied = !c.closing.get() && (!c.failed.get() || c.failed_on_data.get());
+        let is_applied = !c.closing.get() && !c.may_not_have_run.get();
         for line in self.replayed.drain(..).filter(|_| is_applied) {
             let line = Vec::from_iter(line.iter().map(Vec::as_slice));
             let request = format!("ONCE {} {}", line[1].escape_ascii(), line[2].escape_ascii());

@@ -243,7 +243,9 @@ fn a_replay_at_cluster_version_7_applies_each_request_once() {
 
 #[test]
 fn a_repeated_replay_adds_the_jobs_and_entries_that_an_interrupted_one_has_not() {
-    assert_eq!(replay_at_version_7(true, |_, _| {}), (vec![], 3));
+    let (errors, count) = replay_at_version_7(true, |_, _| {});
+    assert_eq!(count, 3);
+    assert_eq!(errors.iter().filter(|error| error.contains("an earlier replay has applied it")).count(), 2);
 }
 
 #[test]
@@ -255,6 +257,47 @@ fn a_replay_at_cluster_version_7_reports_requests_whose_retries_are_unknown() {
         start(c, [4]);
     });
     assert_eq!(errors.iter().filter(|error| error.starts_with("CONFLICT ONCE ")).count(), 3, "{errors:?}");
+}
+
+/// The error of a step does not undo a request, and an aborted transaction has not applied it.
+#[test]
+fn a_replay_at_cluster_version_7_records_exactly_the_requests_that_have_run() {
+    for is_aborted in [false, true] {
+        let settings = Settings { learners: 3, has_standby: true, newest: Some(7), ..Settings::default() };
+        let c = &mut SimCluster::down(0, 6, settings);
+        start(c, [1, 4]);
+        let session = call(c, 1, &["ONCE"]).and_then(|reply| reply.as_int()).expect("a session");
+        let request = ["MULTI", &format!("ONCE {session} 1"), "INCR paid", "LSET list 1 x", "EXEC"];
+        call(c, 1, &["RPUSH list a b"]);
+        c.run_for(SECOND);
+        c.crash(4);
+        call(c, 1, &request);
+        c.crash(1);
+        start(c, [4]);
+        call(c, 4, &["QUORATE REGION TAKEOVER east"]);
+        call(c, 4, &["LPOP list"]);
+        start(c, [1]);
+        c.run_for(10 * SECOND);
+        let (machine, mut file, mut client) = (c.machine(1), Decoder::new(Limits::default()), c.connect(4));
+        file.feed(&c.world().disk(machine).read("data/lost-writes-1.resp").expect("east has rewound"));
+        let mut send = |line: &[&[u8]]| c.call(&mut client, line, SECOND).expect("a reply");
+        if is_aborted {
+            for line in [&[&b"WATCH"[..], b"watched"][..], &[b"INCR", b"watched"], &[b"MULTI"]] {
+                send(line);
+            }
+        }
+        let mut last = Value::Null;
+        while let Some(line) = file.next().expect("RESP") {
+            last = send(&Vec::from_iter(line.iter()));
+        }
+        if is_aborted {
+            assert_eq!(send(&[b"EXEC"]), Value::NullArray);
+        } else {
+            assert!(last.as_error().is_some_and(|error| error.contains("index out of range")), "{last:?}");
+        }
+        assert_eq!(call(c, 4, &request).expect("a reply").as_error().is_none(), is_aborted);
+        assert_eq!(call(c, 4, &["INCRBY paid 0"]), Some(Value::Int(1)));
+    }
 }
 
 #[test]
