@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+import time
 
 import pytest
 from backups import run, warnings
@@ -30,8 +31,19 @@ def read_all(node):
         return connection.pipeline(READS)
 
 
-def replay(node, file):
+def pipe(node, file):
     subprocess.run(["redis-cli", "-p", str(node.port), "--pipe"], input=file.read_bytes(), check=True, capture_output=True)
+
+
+def replay(node, file):
+    code, text = run("replay", file, "--addr", f"127.0.0.1:{node.port}")
+    assert code == 0, text
+    assert node.call("DEL", "quorate:lost-writes:replayed") == 1
+
+
+def transaction(node, *commands):
+    with node.connect() as connection:
+        return connection.pipeline([("MULTI",), *commands, ("EXEC",)])[-1]
 
 
 def restored(make_cluster, source):
@@ -50,7 +62,8 @@ def take_over(lost, standby, name):
     lost.restart()
 
 
-def test_the_file_and_the_copy_bring_back_what_clients_were_told(make_cluster):
+@pytest.mark.parametrize("send", [replay, pipe])
+def test_the_file_and_the_copy_bring_back_what_clients_were_told(make_cluster, send):
     (east,), (west,) = start_regions(make_cluster(), 1)
     east.call("QADD", "mail", "hello", "ID", "ann")
     confirmed(east, "SADD", "tickets", *range(100))
@@ -71,7 +84,7 @@ def test_the_file_and_the_copy_bring_back_what_clients_were_told(make_cluster):
 
     (file,), (copy,) = east.folder.glob("lost-writes-*"), east.folder.glob("dropped-*")
     assert read_all(restored(make_cluster, copy)) == told != read_all(west)
-    replay(west, file)
+    send(west, file)
     assert read_all(west) == told
 
     # A second rewind leaves the files of the first one alone.
@@ -112,6 +125,52 @@ def test_a_request_that_was_retried_after_the_takeover_is_applied_once(make_clus
     assert [fields[1] for _, fields in west.call("XRANGE", "events", "-", "+")] == [b"2", b"1", b"3"]
     assert len(west.call("QPOP", "mail", 60_000, "COUNT", 9)) == 3
     assert west.call("KEYS", "quorate:*") == []
+
+
+def test_a_request_is_applied_once_after_two_takeovers(make_cluster):
+    (east,), (west,) = start_regions(make_cluster(), 1)
+    request = ("ONCE", east.call("ONCE"), 1, "INCRBY", "paid", 100)
+    confirmed(east, "SET", "paid", 0)
+    west.kill()
+    east.call(*request)
+    east.kill()
+    west.launch()
+    order(west, "TAKEOVER", "east")
+    assert eventually(lambda: west.call(*request), "the client retries") == 100
+    # The clock orders forks that know nothing of each other.
+    time.sleep(2)
+    take_over(west, east, "west")
+    east.call(*request[:2], 1000, "SET", "k", "v")
+    replay(east, *west.folder.glob("lost-writes-*"))
+    assert east.call("GET", "paid") == b"100"
+
+
+def test_a_request_that_also_changes_users_or_scripts_is_applied_once(make_cluster):
+    (east,), (west,) = start_regions(make_cluster(), 1)
+    session = east.call("ONCE")
+    confirmed(east, "SET", "n", 0)
+    west.kill()
+    others = [("ACL", "SETUSER", "ann", "on"), ("SCRIPT", "LOAD", "return 1"), ("FUNCTION", "LOAD", "REPLACE", LIBRARY)]
+    requests = [[("ONCE", session, n), ("INCR", "n"), other] for n, other in enumerate(others, 1)]
+    for request in requests:
+        transaction(east, *request)
+    take_over(east, west, "east")
+    transaction(west, *requests[0])
+    replay(west, *east.folder.glob("lost-writes-*"))
+    for request in requests:
+        transaction(west, *request)
+    assert west.call("GET", "n") == b"3" and len(west.call("FUNCTION", "LIST")) == 1
+
+
+def test_a_conflict_within_a_transaction_is_reported(make_cluster):
+    (east,), (west,) = start_regions(make_cluster(), 1)
+    confirmed(east, "MSET", "state", "new", "balance", 100)
+    west.kill()
+    transaction(east, ("SET", "state", "paid", "IFEQ", "new"), ("DECRBY", "balance", 30))
+    take_over(east, west, "east")
+    west.call("SET", "state", "cancelled")
+    code, text = run("replay", *east.folder.glob("lost-writes-*"), "--addr", f"127.0.0.1:{west.port}")
+    assert code == 1 and "CONFLICT a lost write was skipped, because this key has changed: state" in text, text
 
 
 def test_a_rollback_in_place_keeps_the_later_writes(make_cluster):

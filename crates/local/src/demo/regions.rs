@@ -41,7 +41,7 @@ impl Demo {
         let saved = lost.intersection(&saved_keys(&self.cluster)).count();
         print_line(&format!("restarted west, which has rejoined as the standby ({})", took(begin)))?;
         print_line(&format!(
-            "west has saved {saved} of the {} lost writes in a file, for redis-cli --pipe",
+            "west has saved {saved} of the {} lost writes in a file, for quorate replay",
             lost.len()
         ))?;
         let is_sound = self.compare(Instant::now() + CATCH_UP_TIMEOUT)?

@@ -13,6 +13,7 @@ use quorate_transfer::options::{Compare, Export, Import};
 
 use crate::startup::flags::Server;
 use crate::subcommands::check::Check;
+use crate::subcommands::replay::Replay;
 use crate::subcommands::status::Status;
 use crate::subcommands::upgrade::Upgrade;
 
@@ -74,6 +75,8 @@ pub(crate) enum Command {
     Compare(Compare),
     /// Inspect the data directory of a stopped node, or force a new cluster from it after permanent quorum loss (unsafe recovery).
     Recover(Recover),
+    /// Apply the writes that a takeover or a recovery has lost. Exits with 1 if one fails.
+    Replay(Replay),
 }
 
 /// Print a shell completion script.

@@ -1,7 +1,8 @@
-//! The subcommands that have no crate of their own: `check`, `proxy`, `status` and `upgrade`. `overview` is shared by `status` and `check`.
+//! The subcommands that have no crate of their own: `check`, `proxy`, `replay`, `status` and `upgrade`. `status` and `check` share `overview`.
 
 pub(crate) mod check;
 pub(crate) mod overview;
 pub(crate) mod proxy;
+pub(crate) mod replay;
 pub(crate) mod status;
 pub(crate) mod upgrade;

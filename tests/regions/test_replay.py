@@ -1,0 +1,109 @@
+"""`quorate replay` applies each write of a file once, however often it runs. test_lost_writes.py covers the contents of the file."""
+
+import subprocess
+
+import pytest
+from backups import run
+from cluster import binary, eventually
+from resp_client import encode
+
+pytestmark = pytest.mark.slow_elections
+PROGRESS = "quorate:lost-writes:replayed"
+
+
+@pytest.fixture
+def node(make_cluster):
+    return make_cluster().start(1).nodes[0]
+
+
+def file_of(folder, commands, name="lost-writes-1.resp"):
+    (folder / name).write_bytes(b"".join(encode(*command) for command in commands))
+    return folder / name
+
+
+def replay(node, file, *options):
+    return run("replay", file, "--addr", f"127.0.0.1:{node.port}", *options)
+
+
+def numbers(node):
+    return [int(element) for element in node.call("LRANGE", "numbers", 0, -1)]
+
+
+@pytest.mark.parametrize("logs", ["shared", "separate"])
+def test_killed_and_concurrent_replays_apply_each_write_once(make_cluster, tmp_path, logs):
+    cluster = make_cluster(["shards=2", f"shard-logs={logs}"]).start(3)
+    count, node = 20_000, next(node for node in cluster.nodes if node is not cluster.leader())
+    file = file_of(tmp_path, [("RPUSH", "numbers", n) for n in range(count)])
+    command = [binary(), "replay", file, "--addr", f"127.0.0.1:{node.port}"]
+    for kills_leader in (False, False, True):
+        before = node.call("LLEN", "numbers")
+        runs = [subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) for _ in range(2)]
+        eventually(lambda before=before: node.call("LLEN", "numbers") > min(before, count - 1), "the replay advances")
+        if kills_leader:
+            leader = cluster.leader()
+            leader.kill()
+            leader.restart()
+        for each in runs:
+            each.kill()
+            each.wait()
+    eventually(lambda: replay(node, file)[0] == 0, "the replay ends")
+    assert numbers(node) == list(range(count))
+    assert replay(node, file) == (0, f"an earlier run has replayed {count} of {count} writes\n0 writes replayed, 0 failed, 0 left out\n")
+
+
+def test_a_refused_write_stops_the_replay_until_it_is_left_out(node, tmp_path):
+    commands = [("RPUSH", "numbers", n) for n in range(600)]
+    file = file_of(tmp_path, [*commands[:400], ("NOSUCH", "x"), *commands[400:]])
+    code, text = replay(node, file)
+    assert code == 1 and "refused write 401, which --skip 401 leaves out: ERR unknown command" in text, text
+    assert numbers(node) == list(range(256))
+    assert replay(node, file, "--skip", "602") == (1, "quorate: --skip 602: the file has the writes 1 to 601\n")
+    code, text = replay(node, file, "--skip", "401,601")
+    assert code == 0 and text.endswith("343 writes replayed, 0 failed, 2 left out\n"), text
+    assert numbers(node) == list(range(599))
+
+
+def test_failures_name_their_writes(node, tmp_path):
+    transaction = [("MULTI",), ("SET", "a", "x\n"), ("SELECT", 2), ("LPUSH", "b", 1), ("INCR", "b"), ("EXEC",)]
+    file = file_of(tmp_path, [("SELECT", 1), *transaction, ("RPUSH", "b", 2)])
+    first = "write 1 in database 1: SET a x\\n; SELECT 2; LPUSH b 1; INCR b\n"
+    assert replay(node, file, "--list") == (0, f"{first}write 2 in database 2: RPUSH b 2\n")
+    code, text = replay(node, file)
+    assert code == 1 and text.startswith(f"{first}  failed: WRONGTYPE") and text.endswith("1 writes replayed, 1 failed, 0 left out\n"), text
+    with node.connect() as connection:
+        assert connection.pipeline([("SELECT", 2), ("LRANGE", "b", 0, -1)])[1] == [b"1", b"2"]
+
+
+def test_the_progress_outlasts_flushes_and_swaps(node, tmp_path):
+    filler = [("INCR", "n")] * 300
+    file = file_of(tmp_path, [*filler, ("FLUSHALL",), *filler, ("SWAPDB", 0, 1), *filler])
+    assert [replay(node, file)[0] for _ in range(2)] == [0, 0]
+    with node.connect() as connection:
+        assert connection.pipeline([("GET", "n"), ("SELECT", 1), ("KEYS", "*")]) == [b"300", "OK", [b"n"]]
+
+
+def test_mistakes_change_nothing(node, tmp_path):
+    file = file_of(tmp_path, [("INCR", "n"), ("MULTI",), ("INCR", "n"), ("EXEC",)])
+    whole = file.read_bytes()
+    for contents, cause in [
+        (whole[:-3], "ends within a command"),
+        (whole.removesuffix(encode("EXEC")), "ends within a transaction"),
+        (whole.replace(b"\r\n", b"\n"), "line endings"),
+        (b"\xef\xbb\xbf" + whole, "other than a command"),
+        (b"FLUSHALL\n", "other than a command"),
+    ]:
+        (tmp_path / "changed").write_bytes(contents)
+        code, text = replay(node, tmp_path / "changed")
+        assert code == 1 and cause in text, text
+    assert "not a regular file" in replay(node, tmp_path)[1]
+    node.call("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-acl")
+    code, text = replay(node, file, "--user", "app", "--password", "secret")
+    assert code == 1 and "needs a user with all permissions" in text, text
+    assert node.call("DBSIZE") == 0
+
+    assert replay(node, file)[0] == 0
+    other = file_of(tmp_path, [("INCR", "n")], "of-another-node.resp")
+    code, text = replay(node, other)
+    assert code == 1 and "shows the replay of another file" in text and node.call("GET", "n") == b"2", text
+    node.call("DEL", PROGRESS)
+    assert replay(node, other)[0] == 0 and node.call("GET", "n") == b"3"
