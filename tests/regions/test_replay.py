@@ -46,9 +46,9 @@ def test_killed_and_concurrent_replays_apply_each_write_once(make_cluster, tmp_p
         for each in runs:
             each.kill()
             each.wait()
-    eventually(lambda: replay(node, file)[0] == 0, "the replay ends")
+    eventually(lambda: "the replay is complete" in replay(node, file)[1], "the replay ends")
+    assert replay(node, file)[1].startswith(f"an earlier run has stopped after write {count} of {count}\nthe replay is complete")
     assert numbers(node) == list(range(count))
-    assert replay(node, file) == (0, f"an earlier run has replayed {count} of {count} writes\n0 writes replayed, 0 failed, 0 left out\n")
 
 
 def test_a_refused_write_stops_the_replay_until_it_is_left_out(node, tmp_path):
@@ -59,7 +59,7 @@ def test_a_refused_write_stops_the_replay_until_it_is_left_out(node, tmp_path):
     assert numbers(node) == list(range(256))
     assert replay(node, file, "--skip", "602") == (1, "quorate: --skip 602: the file has the writes 1 to 601\n")
     code, text = replay(node, file, "--skip", "401,601")
-    assert code == 0 and text.endswith("343 writes replayed, 0 failed, 2 left out\n"), text
+    assert code == 0 and "complete: 0 of 601 writes have failed" in text, text
     assert numbers(node) == list(range(599))
 
 
@@ -69,7 +69,8 @@ def test_failures_name_their_writes(node, tmp_path):
     first = "write 1 in database 1: SET a x\\n; SELECT 2; LPUSH b 1; INCR b\n"
     assert replay(node, file, "--list") == (0, f"{first}write 2 in database 2: RPUSH b 2\n")
     code, text = replay(node, file)
-    assert code == 1 and text.startswith(f"{first}  failed: WRONGTYPE") and text.endswith("1 writes replayed, 1 failed, 0 left out\n"), text
+    assert code == 1 and text.startswith(f"{first}  failed: WRONGTYPE") and "complete: 1 of 2 writes have failed" in text, text
+    assert replay(node, file)[0] == 1
     with node.connect() as connection:
         assert connection.pipeline([("SELECT", 2), ("LRANGE", "b", 0, -1)])[1] == [b"1", b"2"]
 
@@ -80,6 +81,45 @@ def test_the_progress_outlasts_flushes_and_swaps(node, tmp_path):
     assert [replay(node, file)[0] for _ in range(2)] == [0, 0]
     with node.connect() as connection:
         assert connection.pipeline([("GET", "n"), ("SELECT", 1), ("KEYS", "*")]) == [b"300", "OK", [b"n"]]
+
+
+def test_a_write_whose_reply_was_lost_is_reported(node, tmp_path):
+    file = file_of(tmp_path, [("INCR", "n")] * 3)
+    assert replay(node, file)[0] == 0
+    # The state after the transaction of write 2, before its results are recorded.
+    node.call("MSET", "n", 2, PROGRESS, node.call("GET", PROGRESS).replace(b"3 3 0", b"2 1 0", 1))
+    code, text = replay(node, file)
+    assert code == 1 and text.count("unknown") == 1 and "write 2 in database 0: INCR n\n  unknown" in text, text
+    assert node.call("GET", "n") == b"3" and replay(node, file)[0] == 1
+
+
+def test_a_lost_revocation_stops_the_replay_and_keeps_its_progress(node, tmp_path):
+    node.call("ACL", "SETUSER", "admin", "on", ">secret", "~*", "+@all")
+    writes = [("INCR", "app:n")] * 300
+    file = file_of(tmp_path, [*writes, ("ACL", "SETUSER", "default", "resetkeys", "~app:*"), *writes])
+    assert "NOPERM" in replay(node, file)[1]
+    assert "the replay is complete" in replay(node, file, "--user", "admin", "--password", "secret")[1]
+    assert node.call("GET", "app:n") == b"600"
+
+
+def test_the_commands_in_files_of_earlier_releases_do_not_stop_the_replay(node, tmp_path):
+    request, filler = [("MULTI",), ("ONCE", node.call("ONCE"), 1), ("INCR", "once"), ("EXEC",)], [("INCR", "n")] * 50
+    stale = [("RELEASE", "lock", 1), ("MULTI",), ("ONCE", 1, 1), ("INCR", "once"), ("EXEC",)]
+    code, text = replay(node, file_of(tmp_path, [*filler, ("QACK", "q", 12345), *filler, *request, *request, *stale]))
+    assert "complete: 3 of 105 writes" in text and "FORGOTTEN" in text, text
+    assert code == 1 and text.count("NOCLAIM") == 2 and "write 51 in database 0: QACK q 12345" in text, text
+    assert node.call("MGET", "n", "once") == [b"100", b"1"]
+
+
+@pytest.mark.parametrize("policy", ["allkeys-lru", "allkeys-random"])
+def test_eviction_spares_the_state_of_a_replay(node, tmp_path, policy):
+    file = file_of(tmp_path, [("SADD", "quorate:lost-writes:skipped:1", 0), *[("SET", n, n) for n in range(100)]])
+    assert replay(node, file, "--key-prefix", "east:")[0] == 0
+    node.call("CONFIG", "SET", "maxmemory-policy", policy, "maxmemory", 1)
+    eventually(lambda: node.call("DBSIZE") <= 2, "the other keys are evicted")
+    assert sorted(node.call("KEYS", "*")) == [f"east:{PROGRESS}".encode(), b"quorate:lost-writes:skipped:1"]
+    code, text = replay(node, file)
+    assert code == 1 and "raise maxmemory" in text and "--skip" not in text, text
 
 
 def test_mistakes_change_nothing(node, tmp_path):

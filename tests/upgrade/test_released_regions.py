@@ -3,9 +3,10 @@
 import itertools
 
 import pytest
+from backups import run
 from cluster import binary, eventually, is_free
-from resp_client import as_map
-from two_regions import regions
+from resp_client import as_map, encode
+from two_regions import confirmed, order, regions
 
 from test_released_patterns import PORT, SETTINGS, assert_intact, each_archive, restore, resume, start, unpack  # isort: skip (it extends the path)
 
@@ -44,6 +45,30 @@ def test_the_former_primary_follows_and_fails_back(make_cluster, archive):
     region(east, "SWITCH", "east")
     resume(east, facts, "after")
     cluster.assert_digests_equal()
+
+
+@each_archive("regions/takeover")
+def test_a_replay_before_version_8_records_each_request_before_it_sends_the_next(make_cluster, archive):
+    cluster = make_cluster([*SETTINGS, "upgrade-after=-1"])
+    east, west = start_regions(cluster, unpack(archive, cluster.folder))
+    west.wait_answers()
+    session = west.call("ONCE")
+    confirmed(west, "SET", "paid", 0)
+    east.kill()
+    requests = [("ONCE", session, n, "INCR", "paid") for n in (1, 2)]
+    assert [west.call(*request) for request in requests] == [1, 2]
+    west.kill()
+    east.launch()
+    order(east, "TAKEOVER", "west")
+    east.wait_answers()
+    west.restart()
+    (file,) = west.folder.glob("lost-writes-*")
+    # A refused write would stop the requests too, if they shared its transaction.
+    file.write_bytes(file.read_bytes() + encode("NOSUCH"))
+    assert "unknown command" in run("replay", file, "--addr", f"{east.host}:{east.port}")[1]
+    with east.connect() as connection:
+        assert all("already executed" in str(reply) for reply in connection.pipeline(requests))
+    assert east.status()["level"] == 7 and east.call("GET", "paid") == b"2"
 
 
 @each_archive("regions/recovered")

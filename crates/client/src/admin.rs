@@ -287,6 +287,11 @@ pub fn cluster(client: &mut Client) -> Option<String> {
     node_view(client).ok()?.cluster
 }
 
+/// The cluster version in force, if the node reports it.
+pub fn cluster_version(client: &mut Client) -> Option<u64> {
+    Fields(&client.expect(&["QUORATE", "STATUS"]).ok()?).number("level")
+}
+
 /// Runs QUORATE DIGEST.
 pub fn digest(client: &mut Client) -> anyhow::Result<Digest> {
     read_digest(&client.expect(&["QUORATE", "DIGEST"])?)

@@ -7,12 +7,11 @@ use std::collections::BTreeSet;
 
 use quorate_data::types::stream::StreamId;
 
-use crate::state::deferred_effects::{Addition, Condition, DbKey, DeferredEffects};
+use crate::state::deferred_effects::{Addition, Condition, DbKey, DeferredEffects, SKIPPED_PREFIX};
 use crate::state::psync_journal::Journal;
 
-pub(super) const SKIPPED_PREFIX: &str = "quorate:lost-writes:skipped:";
-/// Adds its argument to the set. The TTL removes the set of a replay that is interrupted.
-pub(super) const SKIP: &[u8] = b"redis.call('SADD', KEYS[1], ARGV[1]) redis.call('EXPIRE', KEYS[1], 86400)";
+/// Adds its argument to the set. The set has no TTL, because an interrupted replay may resume at any time.
+pub(super) const SKIP: &[u8] = b"redis.call('SADD', KEYS[1], ARGV[1])";
 const HAS_ANY: &[u8] =
     b"for _, number in ipairs(ARGV) do if redis.call('SISMEMBER', KEYS[1], number) == 0 then return true end end return 0";
 

@@ -7,12 +7,12 @@ use std::collections::BTreeSet;
 use quorate_inject::{Bug, is_injected};
 use quorate_resp::{Decoder, Limits};
 
-use super::additions::{SKIP, SKIPPED_PREFIX};
+use super::additions::SKIP;
 use super::{SCRIPT_ARGS_MAX, SCRIPT_BYTES_MAX, fits_script};
 use crate::command::routing::keys_of;
 use crate::command::{Flags, named};
 use crate::psync::translate::KeyWriter;
-use crate::state::deferred_effects::{Condition, Fallback, Mark};
+use crate::state::deferred_effects::{Condition, Fallback, Mark, SKIPPED_PREFIX};
 use crate::state::keyspace::Keyspace;
 use crate::state::psync_journal::{Journal, JournalEvent, Line};
 

@@ -34,6 +34,7 @@ use crate::state::deferred_effects::{DbKey, DeferredEffects};
 use crate::state::keyspace::Keyspace;
 use crate::state::psync_journal::{Journal, JournalEvent};
 
+pub use crate::state::deferred_effects::PROGRESS_KEY;
 pub use commands::untranslated;
 pub use retries::{Replay, replays_request};
 

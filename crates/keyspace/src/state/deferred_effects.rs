@@ -8,6 +8,16 @@ use quorate_data::value::Value;
 
 use super::psync_journal::Line;
 
+/// Ends the name of the key in which `quorate replay` records its progress.
+pub const PROGRESS_KEY: &str = "quorate:lost-writes:replayed";
+/// Begins the name of the set in which a replay notes the additions that it has skipped.
+pub(crate) const SKIPPED_PREFIX: &str = "quorate:lost-writes:skipped:";
+
+/// Whether a replay needs this key to apply each write once.
+pub(crate) fn is_replay_state(key: &[u8]) -> bool {
+    key.ends_with(PROGRESS_KEY.as_bytes()) || key.starts_with(SKIPPED_PREFIX.as_bytes())
+}
+
 /// A database and a key.
 pub(crate) type DbKey = (usize, Box<[u8]>);
 

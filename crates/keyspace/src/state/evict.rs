@@ -264,6 +264,7 @@ fn sample<'a>(
 ) -> Vec<&'a Record> {
     let is_evictable = |record: &&Record| {
         is_evictable(record)
+            && !super::deferred_effects::is_replay_state(record.key.as_bytes())
             && !keyspace.txn_locks.is_locked(record.key.as_bytes())
             && keyspace.writes_key(record.key.as_bytes())
     };

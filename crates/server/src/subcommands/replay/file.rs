@@ -11,11 +11,11 @@ use quorate_resp::{Decoder, Limits};
 use xxhash_rust::xxh3::Xxh3;
 
 const READ_BYTES: usize = 64 << 10;
-/// How much of a write is printed.
+/// How much of a write is printed. The alternate format has all words.
 const SHOWN_WORDS: usize = 40;
 const SHOWN_WORD_BYTES: usize = 60;
 
-type Line = Vec<Vec<u8>>;
+pub(super) type Line = Vec<Vec<u8>>;
 
 pub(super) struct Write {
     /// The first write of a file has the number 1.
@@ -23,10 +23,15 @@ pub(super) struct Write {
     pub(super) bytes: usize,
     /// The database of the first command.
     db: Vec<u8>,
-    commands: Vec<Line>,
+    pub(super) commands: Vec<Line>,
 }
 
 impl Write {
+    /// Whether it is a transaction with `ONCE session n`, as releases before cluster version 8 have saved them.
+    pub(super) fn is_once_transaction(&self) -> bool {
+        self.commands.iter().any(|line| line.len() == 3 && line[0].eq_ignore_ascii_case(b"ONCE"))
+    }
+
     /// Its commands, after a SELECT.
     pub(super) fn lines(&self) -> impl Iterator<Item = Line> {
         [vec![b"SELECT".to_vec(), self.db.clone()]].into_iter().chain(self.commands.iter().cloned())
@@ -41,7 +46,7 @@ impl fmt::Display for Write {
                 .enumerate()
                 .map(move |(at, word)| (if index > 0 && at == 0 { "; " } else { " " }, word))
         });
-        for (separator, word) in words.by_ref().take(SHOWN_WORDS) {
+        for (separator, word) in words.by_ref().take(if f.alternate() { usize::MAX } else { SHOWN_WORDS }) {
             let shown = &word[..word.len().min(SHOWN_WORD_BYTES)];
             write!(
                 f,
