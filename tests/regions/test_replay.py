@@ -35,10 +35,17 @@ def test_killed_and_concurrent_replays_apply_each_write_once(make_cluster, tmp_p
     count, node = 20_000, next(node for node in cluster.nodes if node is not cluster.leader())
     file = file_of(tmp_path, [("RPUSH", "numbers", n) for n in range(count)])
     command = [binary(), "replay", file, "--addr", f"127.0.0.1:{node.port}"]
+    runs = []
+
+    def has_advanced(before):
+        # The last transaction of a killed run can stop both new ones.
+        if all(each.poll() is not None for each in runs):
+            runs[:] = [subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) for _ in range(2)]
+        return node.call("LLEN", "numbers") > min(before, count - 1)
+
     for kills_leader in (False, False, True):
         before = node.call("LLEN", "numbers")
-        runs = [subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL) for _ in range(2)]
-        eventually(lambda before=before: node.call("LLEN", "numbers") > min(before, count - 1), "the replay advances")
+        eventually(lambda before=before: has_advanced(before), "the replay advances")
         if kills_leader:
             leader = cluster.leader()
             leader.kill()
@@ -118,7 +125,13 @@ def test_eviction_spares_the_state_of_a_replay(node, tmp_path, policy):
     node.call("CONFIG", "SET", "maxmemory-policy", policy, "maxmemory", 1)
     eventually(lambda: node.call("DBSIZE") <= 2, "the other keys are evicted")
     assert sorted(node.call("KEYS", "*")) == [f"east:{PROGRESS}".encode(), b"quorate:lost-writes:skipped:1"]
-    code, text = replay(node, file)
+
+
+def test_a_full_cluster_is_no_reason_to_skip_a_write(node, tmp_path):
+    node.call("CONFIG", "SET", "maxmemory", 1)
+    with node.connect() as connection:
+        eventually(lambda: "OOM" in str(connection.pipeline([("SET", "k", "v")])[0]), "the node refuses writes")
+    code, text = replay(node, file_of(tmp_path, [("SET", "a", 1)]))
     assert code == 1 and "raise maxmemory" in text and "--skip" not in text, text
 
 

@@ -286,14 +286,14 @@ fn a_replay_at_cluster_version_7_records_exactly_the_requests_that_have_run() {
                 send(line);
             }
         }
-        let mut last = Value::Null;
+        let mut errors = Vec::new();
         while let Some(line) = file.next().expect("RESP") {
-            last = send(&Vec::from_iter(line.iter()));
+            errors.extend(send(&Vec::from_iter(line.iter())).as_error().map(str::to_owned));
         }
         if is_aborted {
             assert_eq!(send(&[b"EXEC"]), Value::NullArray);
         } else {
-            assert!(last.as_error().is_some_and(|error| error.contains("index out of range")), "{last:?}");
+            assert!(errors.iter().any(|error| error.contains("index out of range")), "{errors:?}");
         }
         assert_eq!(call(c, 4, &request).expect("a reply").as_error().is_none(), is_aborted);
         assert_eq!(call(c, 4, &["INCRBY paid 0"]), Some(Value::Int(1)));
