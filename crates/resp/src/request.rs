@@ -376,8 +376,8 @@ impl Decoder {
         true
     }
 
-    /// The buffered bytes that follow the last returned request, for [`split_request`]. `None` if [`next`](Self::next) has started to
-    /// decode them.
+    /// The buffered bytes that follow the last returned request, for [`crate::split_request`]. `None` if [`next`](Self::next) has
+    /// started to decode them.
     #[must_use]
     pub fn unparsed(&self) -> Option<&[u8]> {
         match self.progress {
