@@ -29,7 +29,9 @@ def each_archive(*globs):
     paths = sorted(path for glob in globs for path in GOLDEN.glob(f"*/{glob}.tar.xz"))
     assert paths, globs
     names = {path: "-".join(path.relative_to(GOLDEN).parts).partition(".")[0] for path in paths}
-    return pytest.mark.parametrize("archive", [pytest.param(path, id=name, marks=[pytest.mark.extended] * (name in EXTENDED)) for path, name in names.items()])
+    # An archive has fixed addresses, so its tests run in one worker.
+    marks = {name: [pytest.mark.xdist_group(name)] + [pytest.mark.extended] * (name in EXTENDED) for name in names.values()}
+    return pytest.mark.parametrize("archive", [pytest.param(path, id=name, marks=marks[name]) for path, name in names.items()])
 
 
 def unpack(archive, directory):
