@@ -162,6 +162,22 @@ def test_a_request_that_also_changes_users_or_scripts_is_applied_once(make_clust
     assert west.call("GET", "n") == b"3" and len(west.call("FUNCTION", "LIST")) == 1
 
 
+def test_a_stopped_replay_remembers_a_skipped_request_without_a_time_limit(make_cluster):
+    (east,), (west,) = start_regions(make_cluster(), 1)
+    request = ("ONCE", east.call("ONCE"), 1, "XADD", "events", "*", "a", 1)
+    confirmed(east, "SET", "k", "v")
+    west.kill()
+    east.call(*request)
+    take_over(east, west, "east")
+    west.call(*request)
+    (file,) = east.folder.glob("lost-writes-*")
+    # The last write deletes the set.
+    last = len(run("replay", file, "--list")[1].splitlines())
+    assert run("replay", file, "--addr", f"127.0.0.1:{west.port}", "--skip", last)[0] == 0
+    (skipped,) = west.call("KEYS", "quorate:lost-writes:skipped:*")
+    assert west.call("TTL", skipped) == -1 and west.call("XLEN", "events") == 1
+
+
 def test_a_conflict_within_a_transaction_is_reported(make_cluster):
     (east,), (west,) = start_regions(make_cluster(), 1)
     confirmed(east, "MSET", "state", "new", "balance", 100)

@@ -1,5 +1,6 @@
 """`quorate replay` applies each write of a file once, however often it runs. test_lost_writes.py covers the contents of the file."""
 
+import shlex
 import subprocess
 
 import pytest
@@ -88,6 +89,16 @@ def test_the_progress_outlasts_flushes_and_swaps(node, tmp_path):
     assert [replay(node, file)[0] for _ in range(2)] == [0, 0]
     with node.connect() as connection:
         assert connection.pipeline([("GET", "n"), ("SELECT", 1), ("KEYS", "*")]) == [b"300", "OK", [b"n"]]
+
+
+def test_a_replay_that_loses_its_progress_prints_how_to_restore_it(node, tmp_path):
+    # A ONCE transaction is sent without the progress, so nothing sets the key again.
+    request = [("MULTI",), ("ONCE", node.call("ONCE"), 1), ("DEL", PROGRESS), ("EXEC",)]
+    file = file_of(tmp_path, [("INCR", "n"), *request, ("INCR", "n")])
+    code, text = replay(node, file)
+    assert code == 1 and "would apply writes twice" in text, text
+    node.call(*shlex.split(text.partition("First run: ")[2]))
+    assert replay(node, file)[0] == 0 and node.call("GET", "n") == b"2"
 
 
 def test_a_write_whose_reply_was_lost_is_reported(node, tmp_path):

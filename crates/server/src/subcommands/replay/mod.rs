@@ -30,7 +30,7 @@ pub(crate) struct Replay {
     /// The file, such as lost-writes-1.resp in a node's data directory
     file: PathBuf,
 
-    /// Address of any node of the cluster
+    /// Address of any node of the cluster; below cluster version 8, of the leader
     #[arg(long, value_name = "HOST:PORT|URL", default_value = "127.0.0.1:6379")]
     addr: String,
 

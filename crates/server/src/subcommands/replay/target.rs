@@ -11,6 +11,8 @@ use super::file::{Line, Write};
 
 /// A larger write is a single command that may not fit into a transaction.
 const TRANSACTION_BYTES_MAX: usize = 500 << 20;
+/// How often a transaction is sent if it is aborted although the progress is unchanged.
+const ATTEMPTS_MAX: usize = 20;
 
 /// The numbers in the progress key.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -137,12 +139,8 @@ impl Target {
     }
 
     /// The progress comes first, because a write may revoke the permission for it. It comes last too, because a write may delete it.
-    fn transaction<'a>(
-        &self,
-        batch: &'a [Write],
-        Progress { done, reported, failed }: Progress,
-    ) -> Lines<'a> {
-        let set = own(&["SET", &self.key, &format!("{done} {reported} {failed}{}", self.suffix)]);
+    fn transaction<'a>(&self, batch: &'a [Write], progress: Progress) -> Lines<'a> {
+        let set = own(&["SET", &self.key, &self.value_of(progress)]);
         let mut lines = vec![own(&["MULTI"]), set.clone()];
         let mut words = batch.iter().flat_map(|write| write.commands.iter().flatten());
         if words.any(|word| word.eq_ignore_ascii_case(b"SWAPDB")) {
@@ -157,13 +155,8 @@ impl Target {
     /// Returns the errors of the writes, or the error that is the last reply.
     fn send<'a>(&mut self, lines: Lines<'a>) -> anyhow::Result<Result<Vec<(&'a Write, String)>, String>> {
         let (owners, lines): (Vec<_>, Vec<_>) = lines.into_iter().unzip();
-        loop {
-            let progress = self.watch_progress()?;
-            ensure!(
-                progress == self.progress,
-                "another replay is running, or the key {} has changed",
-                self.key
-            );
+        for _ in 0..ATTEMPTS_MAX {
+            self.check_progress()?;
             let mut replies = self.client.pipeline(lines.iter().map(|line| Vec::from_iter(line.iter())))?;
             let last = replies.pop().context("nothing was sent")?;
             if let Some((owner, why)) =
@@ -184,6 +177,24 @@ impl Target {
                 }
             }
         }
+        bail!("another client keeps writing the key {}", self.key)
+    }
+
+    /// Watches the key, and fails unless it has the progress of this run.
+    fn check_progress(&mut self) -> anyhow::Result<()> {
+        match self.watch_progress()? {
+            found if found == self.progress => Ok(()),
+            found if found == Progress::default() => bail!(
+                "its progress was deleted, so the next run would apply writes twice. First run: SET {} '{}'",
+                self.key,
+                self.value_of(self.progress)
+            ),
+            _ => bail!("another replay is running"),
+        }
+    }
+
+    fn value_of(&self, Progress { done, reported, failed }: Progress) -> String {
+        format!("{done} {reported} {failed}{}", self.suffix)
     }
 
     /// Reads the progress. The next transaction aborts if another replay changes it.
