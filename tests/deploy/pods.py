@@ -127,7 +127,7 @@ class Pod:
     def is_ready(self):
         assert self.process.poll() is None, f"{self.name} has exited"
         try:
-            return bool(self.get("/health/ready"))
+            return bool(self.get(self.template["spec"]["containers"][0]["readinessProbe"]["httpGet"]["path"]))
         except (urllib.error.URLError, OSError):
             return False
 

@@ -31,6 +31,24 @@ region:
   # The DNS domain in which both regions resolve the pods of this release. Empty: NAME-nodes.NAMESPACE.svc.
   domain: ""
 
+# Makes this release one active-active region. See docs/operations/active-active.md.
+activeActive:
+  # The name of this region. Empty: the release is not an active-active region.
+  name: ""
+  # The name of a Secret with the key `region-secret` (16 bytes or more). All regions need the same value.
+  existingSecret: ""
+  # The addresses (HOST:PORT, or rediss://HOST:PORT for TLS) at which the other regions reach this one. Empty: the names of the pods.
+  addresses: []
+  # Addresses of the primary region, in the same form. A Job joins that region after `helm install`, and never after an upgrade.
+  join: []
+  # Creates the Service NAME-regions for the other regions.
+  service:
+    enabled: false
+    type: LoadBalancer
+    annotations: {}
+    # The networks (CIDR) that the load balancer admits. Empty: all.
+    loadBalancerSourceRanges: []
+
 storage:
   size: 10Gi
   # Empty: the default storage class.

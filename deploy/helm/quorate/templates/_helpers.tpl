@@ -58,12 +58,79 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{ if and (kindIs "float64" .) (eq (float64 .) (floor .)) }}{{ int64 . }}{{ else }}{{ . }}{{ end }}
 {{- end }}
 
+{{/* The name of the active-active region, or nothing. */}}
+{{- define "quorate.activeRegion" -}}
+{{ (.Values.activeActive | default dict).name | default "" }}
+{{- end }}
+
+{{/* Fails if the values cannot make an active-active region. */}}
+{{- define "quorate.checkActiveActive" -}}
+{{- $active := .Values.activeActive | default dict }}
+{{- $name := include "quorate.activeRegion" . }}
+{{- $region := .Values.region | default dict }}
+{{- $config := .Values.config | default dict }}
+{{- if not $name }}
+{{- range $key, $value := set (pick $active "existingSecret" "addresses" "join") "service.enabled" ($active.service | default dict).enabled }}
+{{- if $value }}
+{{- fail (printf "activeActive.%s needs activeActive.name" $key) }}
+{{- end }}
+{{- end }}
+{{- else }}
+{{- if not (regexMatch "^[-_.A-Za-z0-9]{1,63}$" $name) }}
+{{- fail "activeActive.name has at most 63 letters, digits, '-', '_' and '.'" }}
+{{- end }}
+{{- if not $active.existingSecret }}
+{{- fail "activeActive.name needs activeActive.existingSecret, a Secret with the key region-secret" }}
+{{- end }}
+{{- if index $config "region-secret" }}
+{{- fail "config.region-secret would be stored in a ConfigMap: use only activeActive.existingSecret" }}
+{{- end }}
+{{- range $key := list "addresses" "join" }}
+{{- if not (kindIs "slice" (index $active $key | default list)) }}
+{{- fail (printf "activeActive.%s must be a list, such as {HOST:PORT} with --set" $key) }}
+{{- end }}
+{{- range index $active $key }}
+{{- if not (regexMatch "^(rediss?://)?[^-/, ][^/, ]*:[0-9]+$" (toString .)) }}
+{{- fail (printf "activeActive.%s: %v is neither HOST:PORT nor rediss://HOST:PORT" $key .) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- if ne $name ($region.name | default $name | toString) }}
+{{- fail "region.name differs from activeActive.name: leave it empty" }}
+{{- end }}
+{{- if or $region.follow $region.arbiter }}
+{{- fail "an active-active region has no standby region: leave region.follow and region.arbiter empty" }}
+{{- end }}
+{{- range $key, $value := dict "shard-logs" "separate" "shard-placement" "spread" }}
+{{- if eq (index $config $key | toString | lower) $value }}
+{{- fail (printf "an active-active region needs one log: remove config.%s=%s" $key $value) }}
+{{- end }}
+{{- end }}
+{{- if $config.origin }}
+{{- fail "an active-active region has no cache origin: remove config.origin" }}
+{{- end }}
+{{- if and .Values.tls.enabled (not .Values.tls.secretName) }}
+{{- fail "active-active regions must trust each other's CA: set tls.secretName" }}
+{{- end }}
+{{- if and $active.join (not (or .Values.existingSecret .Values.password)) }}
+{{- fail "activeActive.join copies the password of the primary region: give that password in existingSecret or password" }}
+{{- end }}
+{{- end }}
+{{- end }}
+
 {{/* The configuration file. */}}
 {{- define "quorate.toml" -}}
 {{- $config := deepCopy (.Values.config | default dict) }}
 {{- $region := .Values.region | default dict }}
 {{- with $region.name }}
 {{- $_ := set $config "region" (toString .) }}
+{{- end }}
+{{- include "quorate.checkActiveActive" . }}
+{{- with include "quorate.activeRegion" . }}
+{{- $_ := set $config "region" . }}
+{{- with $.Values.activeActive.addresses }}
+{{- $_ := set $config "region-addresses" (join " " .) }}
+{{- end }}
 {{- end }}
 {{- with $region.arbiter }}
 {{- $_ := set $config "region-arbiter" (join " " .) }}

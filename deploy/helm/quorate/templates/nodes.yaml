@@ -60,6 +60,10 @@ spec:
           env:
             - name: QUORATE_REQUIREPASS
               valueFrom: {secretKeyRef: {name: {{ include "quorate.secret" . | quote }}, key: password}}
+            {{- if include "quorate.activeRegion" . }}
+            - name: QUORATE_REGION_SECRET
+              valueFrom: {secretKeyRef: {name: {{ .Values.activeActive.existingSecret | quote }}, key: region-secret}}
+            {{- end }}
             {{- with .Values.env }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -77,7 +81,12 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
+            {{- if include "quorate.activeRegion" . }}
+            # /health/ready fails on all pods of a joining or removed region, which would block rolling updates and drains.
+            httpGet: {path: /health/serving, port: http}
+            {{- else }}
             httpGet: {path: /health/ready, port: http}
+            {{- end }}
             periodSeconds: 1
             timeoutSeconds: 2
             failureThreshold: 3
