@@ -40,7 +40,7 @@ RELEASED := $(lastword $(RELEASES))
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
 .PHONY: demo build tuning check test test-all programs test-programs lint style clippy doc deny advisories quick unit e2e sharded release-e2e failover small transfer \
-	sharded-shared sharded-separate upgrade upgrades golden bench tools sim operator soak storms few-seeds operator-seeds operator-bugs instructions fuzzers fuzz coverage
+	sharded-shared sharded-separate upgrade upgrades golden bench tools sim operator soak storms few-seeds operator-groups operator-seeds operator-bugs instructions fuzzers fuzz coverage
 
 demo: ## start a cluster, kill its leader under load, and check that no write was lost
 	cargo build --profile demo --locked -p quorate
@@ -113,8 +113,12 @@ sim: ## SEEDS=N simulation runs on all cores, starting at seed FIRST
 operator: ## like sim, with an operator who runs random sequences of runbook procedures
 	QUORATE_SIM_OPERATOR=1 $(MAKE) sim
 
+operator-groups: ## the same in a group of active-active regions
+	QUORATE_SIM_OPERATOR=groups $(MAKE) sim
+
 operator-seeds:
 	$(MAKE) operator SEEDS=300 FIRST=0
+	$(MAKE) operator-groups SEEDS=200 FIRST=0
 
 operator-bugs: tools ## the simulated operator finds injected bugs without a scenario
 	cargo nextest run $(ALL) --run-ignored all --success-output final the_operator_finds

@@ -10,6 +10,7 @@ import socket
 import statistics
 import sys
 import time
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import count
@@ -89,15 +90,19 @@ def cost(args: argparse.Namespace) -> None:
     row(f"{statistics.median(times) * 1000:.0f}", f"{max(times) * 1000:.0f}")
 
 
-def partition(args: argparse.Namespace) -> None:
+def merge(args: argparse.Namespace, name: str, load: Callable[[int], Load], writes: int, read: Callable[[int], object], *setup: str) -> None:
+    """Each region runs its load in a partition. A client of each measures its longest wait until the regions have merged."""
     group, is_merging = Group(args), True
+    if setup:
+        call(group.east, *setup)
+        group.rest()
     for link in group.links:
         link.cut()
 
     def write(port: int) -> int:
-        written, load = 0, Load(["SET", request("SET")[1], f"{port:064}"], pipeline=16)
-        while written < PARTITION_WRITES:
-            written += load.run(1, port).requests
+        written = 0
+        while written < writes:
+            written += load(port).run(1, port).requests
         return written
 
     def longest_pause(port: int) -> float:
@@ -118,17 +123,33 @@ def partition(args: argparse.Namespace) -> None:
             link.heal()
         try:
             seconds = group.seconds_to_converge()
+            until(lambda: all("state=merging" not in str(info(port, "replication")) for port in group.ports))
         finally:
             is_merging = False
         pause = max(pauses)
     group.rest()
-    for first in range(0, KEY_COUNT, 1000):
-        keys = [numbered(request("SET")[1], n) for n in range(first, first + 1000)]
-        if call(group.east, "MGET", "probe", *keys) != call(group.west, "MGET", "probe", *keys):
-            raise SystemExit("the regions differ")
-    table(f"A partition, with {KEY_COUNT:,} keys:", [], ["writes on each side", "MB of histories", "seconds until converged", "longest pause, ms"])
+    if len({str((call(port, "GET", "probe"), read(port))) for port in group.ports}) > 1:
+        raise SystemExit("the regions differ")
+    table(f"A partition, with {name}:", [], ["writes on each side", "MB of histories", "seconds until converged", "longest pause, ms"])
     row(f"{written:,}", memory >> 20, f"{seconds:.1f}", f"{pause * 1000:.0f}")
 
 
+def partition(args: argparse.Namespace, keys: int) -> None:
+    def read(port: int) -> object:
+        return [call(port, "MGET", *(numbered(request("SET")[1], n) for n in range(first, first + 1000))) for first in range(0, KEY_COUNT, 1000)]
+
+    merge(args, f"{keys:,} keys", lambda port: Load(["SET", request("SET")[1], f"{port:064}"], pipeline=16, keys=keys), PARTITION_WRITES, read)
+
+
+def capped_list(args: argparse.Namespace) -> None:
+    def load(port: int) -> Load:
+        return Load(["LPUSH", "feed", f"{port}:{request('SET')[1]}", ";", "LTRIM", "feed", "0", str(KEY_COUNT - 1)], pipeline=16)
+
+    setup = ["RPUSH", "feed", *map(str, range(KEY_COUNT))]
+    merge(args, f"a list capped at {KEY_COUNT:,} elements", load, PARTITION_WRITES // 10, lambda port: call(port, "LRANGE", "feed", "0", "-1"), *setup)
+
+
+PARTS = {"cost": cost, "partition": partial(partition, keys=KEY_COUNT), "many-keys": partial(partition, keys=PARTITION_WRITES), "capped-list": capped_list}
+
 if __name__ == "__main__":
-    run_parts(argparse.ArgumentParser(description=__doc__), {"cost": cost, "partition": partition}, "cost,partition", 4)
+    run_parts(argparse.ArgumentParser(description=__doc__), PARTS, ",".join(PARTS), 4)

@@ -351,7 +351,7 @@ def test_a_separate_copy_of_a_region_does_not_write_to_the_group(region, make_cl
     west.terminate()
     assert run("recover", "--data-dir", shutil.copytree(west.folder, copy.folder / "node1"), "--accept-loss", "--yes")[0] == 0
     node = copy.add(join=False)
-    eventually(lambda: "exchanges nothing" in warnings(node), "the copy warns")
+    eventually(lambda: "is no member of its group" in warnings(node), "the copy warns")
     with pytest.raises(ErrorReply):
         node.call("DEL", "home:order", timeout=60)
     assert east.call("GET", "home:order") == b"paid"

@@ -6,6 +6,9 @@ import pytest
 from backups import run
 from cluster import binary, eventually, is_free
 from resp_client import as_map, encode
+from test_active_regions import group
+from test_group_runbooks import assert_connected
+from test_rolling_upgrade import released, released_level  # noqa: F401
 from two_regions import confirmed, order, regions
 
 from test_released_patterns import PORT, SETTINGS, assert_intact, each_archive, restore, resume, start, unpack  # isort: skip (it extends the path)
@@ -105,3 +108,24 @@ def test_active_regions_merge_and_raise_their_versions_in_turn(make_cluster, arc
     eventually(lambda: [node.call("GET", "views") for node in nodes] == [b"224"] * 2, "writes of both versions have merged")
     assert eventually(lambda: west.call("QPOP", "home:mail", 1000), "the home is reachable")[0][2] == b"to Ann"
     assert west.call("LOCK", "home:other", 1000) > facts["token"]
+
+
+def test_a_group_of_the_released_binary_is_upgraded_region_by_region(make_cluster, released, released_level):  # noqa: F811
+    if released_level < 7:
+        pytest.skip("the released version has no active-active regions")
+    clusters = [make_cluster([make_regions.SECRET, f"region={name}", "shard-logs=shared", "upgrade-after=-1"]) for name in make_regions.REGIONS]
+    for cluster in clusters:
+        cluster.program = released
+    nodes = east, west = tuple(cluster.start(1).nodes[0] for cluster in clusters)
+    group(east, west)
+    assert_connected(*nodes)
+    for node in reversed(nodes):
+        node.terminate()
+        node.program = None
+        node.launch().wait_answers()
+        assert_connected(*nodes)
+    for cluster in clusters:
+        cluster.raise_level()
+        cluster.nodes[0].call("INCR", "n")
+    assert_connected(*nodes)
+    assert east.call("GET", "n") == west.call("GET", "n") == b"2"

@@ -48,6 +48,8 @@ pub struct BackupState {
 pub(crate) struct Health {
     /// Warnings about this process, by topic.
     process_warnings: Mutex<BTreeMap<&'static str, String>>,
+    /// See [`Cluster::set_region_refusal`].
+    region_refusal: Mutex<Option<&'static str>>,
     backups: Mutex<BackupState>,
     phase: AtomicU8,
     skip_drain: Notify,
@@ -290,6 +292,18 @@ impl Cluster {
             }
             None => warnings.remove(about),
         };
+    }
+
+    /// Sets why this active-active region refuses commands on keys, if it does.
+    pub fn set_region_refusal(&self, reason: Option<&'static str>) {
+        *self.health().region_refusal.lock().expect("not poisoned") = reason;
+    }
+
+    /// Like [`Self::not_ready`], but also while this active-active region is joining or is no member.
+    #[must_use]
+    pub fn not_ready_for_clients(&self) -> Option<String> {
+        self.not_ready()
+            .or_else(|| self.health().region_refusal.lock().expect("not poisoned").map(str::to_owned))
     }
 
     /// Sets what [`Cluster::backups`] returns.

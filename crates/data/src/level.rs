@@ -94,6 +94,9 @@ pub struct Behaviour {
     pub measures_contents: bool,
     /// The job budget counts ZRANGESTORE and similar commands, and QJOB RETRY treats RESTORE-ASKING like RESTORE.
     pub classifies_all_jobs: bool,
+    /// Active-active regions follow the merge rule of each command, list the removals that lose, exchange ONCE results, messages and
+    /// captures, and install a rebuild in slices. A fork ends the membership.
+    pub follows_merge_rules: bool,
 }
 
 impl Behaviour {
@@ -142,6 +145,7 @@ impl Behaviour {
             forks_by_timeline: eight,
             measures_contents: eight,
             classifies_all_jobs: eight,
+            follows_merge_rules: eight,
         }
     }
 }

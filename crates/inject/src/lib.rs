@@ -89,6 +89,22 @@ bugs! {
     NewHomeDoesNotWait,
     /// A region applies a changeset of a higher cluster version (R175).
     NewerChangesetApplied,
+    /// A region forwards commands to whichever cluster answers at the address of their home (R206).
+    LinkTrustsAddress,
+    /// A region stays a member after a recovery has forked its history (R206).
+    ForkedRegionServes,
+    /// A region that was rolled back takes only changesets with unknown numbers for void (R206).
+    VoidChosenByNumber,
+    /// Two equal writes are no conflict, although the later one depends on what it has read (R207).
+    EqualWritesUnlisted,
+    /// A delete that a concurrent write undoes is not listed (R207).
+    LostRemovalUnlisted,
+    /// The result of a ONCE request stays in the region that has executed it (R208).
+    OnceResultStays,
+    /// A command sees the old value of a key that a finished rebuild has not installed yet (R171).
+    OutdatedKeyIsServed,
+    /// A region evicts a shared key without asking the others whether they use it (R172).
+    EvictsWithoutAsking,
     /// QUORATE REGION REMOVE takes the homed keys of a region that may still serve them (R176).
     RemovalTakesHomedKeys,
     /// A rebuild for one region drops the checkpoint that another detached region needs (R190).

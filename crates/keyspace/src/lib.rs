@@ -88,7 +88,7 @@ pub use self::restore::{Restore, RestoreError};
 pub use self::state::changes::RECLAIM_MAX;
 pub use self::state::counters::Usage;
 pub use self::state::evict::{EvictionOrder, EvictionPolicy, Victim, VictimSelector};
-pub use self::state::forks::{FORK_TERMS, TAKEOVER_TERMS, fork_term_at};
+pub use self::state::forks::{FORK_TERMS, TAKEOVER_TERMS, fork_term_at, fork_time_of};
 pub use self::state::keyspace::{
     DATABASES_DEFAULT, DATABASES_SETTING, DatabaseStats, Expiry, GatewayCursor, Keyspace,
 };

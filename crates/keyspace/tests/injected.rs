@@ -39,6 +39,13 @@ const BUGS: &[(Bug, Test)] = &[
         Bug::CheckpointCountsAsData,
         Test::Rule(regions::memory_in_a_partition_follows_the_keys_and_is_not_evictable),
     ),
+    (Bug::EqualWritesUnlisted, Test::Rule(regions::pairs::no_pair_of_string_writes_loses_one_unlisted)),
+    (Bug::LostRemovalUnlisted, Test::Rule(regions::the_merge_rules_of_the_manual_hold)),
+    (Bug::OnceResultStays, Test::Rule(regions::shared_state::the_result_of_a_request_moves_with_the_home)),
+    (
+        Bug::OutdatedKeyIsServed,
+        Test::Rule(regions::merging::a_rebuild_is_installed_in_slices_and_appears_at_once),
+    ),
     (Bug::NewHomeDoesNotWait, Test::Rule(regions::a_new_home_waits_for_the_former_writers)),
     (Bug::NewerChangesetApplied, Test::Rule(regions::a_changeset_of_a_higher_cluster_version_is_not_applied)),
     (Bug::RemovalTakesHomedKeys, Test::Rule(regions::only_a_takeover_takes_homed_keys)),

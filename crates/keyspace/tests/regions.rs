@@ -1,7 +1,10 @@
 //! Active-active regions: the merge rules, conflicts, long partitions and changes of the region table.
 
 mod group;
+pub(crate) mod merging;
+pub(crate) mod pairs;
 pub(crate) mod random;
+pub(crate) mod shared_state;
 
 use quorate_keyspace::regions::{Change, Changeset, ChangesetError, LostValue, Request};
 

@@ -14,7 +14,7 @@ use quorate_env::Instant;
 
 use crate::cluster_file::{self, ClusterFile};
 use crate::interrupt::{StopFlag, stop_flag};
-use crate::{ClusterSpec, LocalCluster, LocalNode, regions};
+use crate::{ClusterSpec, LocalCluster, LocalNode, active_regions as active, regions};
 
 const NODES: u16 = 3;
 const PORT: u16 = 7001;
@@ -28,27 +28,44 @@ const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Durat
 /// Runs the cluster until a signal stops it.
 pub fn run(command: &Dev) -> anyhow::Result<ExitCode> {
     let stop = stop_flag()?;
-    let plan = plan(command)?;
-    let mut cluster = LocalCluster::new(&plan)?;
+    let dir = std::path::absolute(&command.data_dir)
+        .with_context(|| format!("the directory {}", command.data_dir.display()))?;
+    let is_active = command.active_active || active::count_regions(&dir) > 0;
+    let plans = if is_active { active_plans(command, &dir)? } else { vec![plan(command, dir.clone())?] };
+    let mut clusters = plans.iter().map(LocalCluster::new).collect::<Result<Vec<_>, _>>()?;
     // This comes before any change, because the same cluster may already be running.
-    cluster.check_ports()?;
+    clusters.iter().try_for_each(LocalCluster::check_ports)?;
     let round_trip = Duration::from_millis(command.latency.unwrap_or(regions::ROUND_TRIP_MS));
-    let _network = plan.has_regions.then(|| regions::start_network(&plan, round_trip)).transpose()?;
-    cluster_file::retire(&plan.dir)?;
-    print_line(&format!("starting {} in {}", count(plan.nodes), plan.dir.display()))?;
-    if let Err(error) = cluster.start(START_TIMEOUT, &stop) {
-        cluster.stop();
+    let _network = match is_active {
+        true => Some(active::start_network(&plans, round_trip)?),
+        false => plans[0].has_regions.then(|| regions::start_network(&plans[0], round_trip)).transpose()?,
+    };
+    let retire = || plans.iter().try_for_each(|plan| cluster_file::retire(&plan.dir));
+    retire()?;
+    print_line(&format!(
+        "starting {} in {}",
+        count(plans.iter().map(|plan| plan.nodes).sum()),
+        dir.display()
+    ))?;
+    let started = clusters.iter_mut().try_for_each(|cluster| cluster.start(START_TIMEOUT, &stop));
+    if let Err(error) = started.and_then(|()| {
+        if is_active { active::form_group(&clusters, &dir, START_TIMEOUT, &stop) } else { Ok(()) }
+    }) {
+        clusters.iter_mut().for_each(|cluster| _ = cluster.stop());
         if stop.is_set() {
             return Ok(ExitCode::SUCCESS);
         }
         return Err(error);
     }
-    cluster_file::write(&plan.dir, &cluster.describe())?;
-    print_line(&table(&cluster))?;
-    let watched = watch(&mut cluster, &plan.dir, command.restart, &stop);
+    plans
+        .iter()
+        .zip(&clusters)
+        .try_for_each(|(plan, cluster)| cluster_file::write(&plan.dir, &cluster.describe()))?;
+    print_line(&if is_active { active::table(&clusters) } else { table(&clusters[0]) })?;
+    let watched = watch(&mut clusters, &plans, command.restart, &stop);
     print_line("stopping")?;
-    cluster_file::retire(&plan.dir)?;
-    match cluster.stop() {
+    retire()?;
+    match clusters.iter_mut().map(LocalCluster::stop).sum::<usize>() {
         0 => print_line("all nodes have stopped; run the same command to restart the cluster with its data")?,
         killed => {
             print_line(&format!("{killed} did not stop in time and had to be killed (no data is lost)"))?
@@ -57,10 +74,44 @@ pub fn run(command: &Dev) -> anyhow::Result<ExitCode> {
     watched.map(|()| ExitCode::SUCCESS)
 }
 
+fn parameters(command: &Dev) -> Vec<String> {
+    command
+        .shards
+        .map(|shards| format!("shards={shards}"))
+        .into_iter()
+        .chain(command.set.iter().cloned())
+        .collect()
+}
+
+/// The layouts of active-active regions, from the options or from the previous run.
+fn active_plans(command: &Dev, dir: &Path) -> anyhow::Result<Vec<ClusterSpec>> {
+    let (shown, existing) = (command.data_dir.display(), active::count_regions(dir));
+    ensure!(
+        cluster_file::read(dir)?.is_none(),
+        "{shown} holds a cluster without active-active regions: use another --data-dir"
+    );
+    let count = command.regions.unwrap_or(existing.max(2));
+    ensure!(count > 1, "--active-active needs at least two regions");
+    ensure!(
+        existing == 0 || existing == count,
+        "{shown} holds another number of regions: omit --regions, or use another --data-dir"
+    );
+    let (nodes, port) = match cluster_file::read(&dir.join(regions::ACTIVE_NAMES[0]))? {
+        Some(last) => {
+            ensure!(
+                command.nodes.is_none_or(|wanted| usize::from(wanted) == last.nodes.len()),
+                "{shown} holds regions of another size: omit --nodes"
+            );
+            existing_layout(command, &last, 1)?
+        }
+        None => (command.nodes.unwrap_or(NODES), command.port.unwrap_or(PORT)),
+    };
+    active::plans(dir, count, nodes, port, &parameters(command))
+}
+
 /// Builds the cluster layout from the options, or from the previous run in the same directory.
-fn plan(command: &Dev) -> anyhow::Result<ClusterSpec> {
-    let dir = std::path::absolute(&command.data_dir)
-        .with_context(|| format!("the directory {}", command.data_dir.display()))?;
+fn plan(command: &Dev, dir: PathBuf) -> anyhow::Result<ClusterSpec> {
+    ensure!(command.regions <= Some(2), "more than two regions need --active-active");
     fs::create_dir_all(&dir).with_context(|| format!("the directory {}", dir.display()))?;
     let last = cluster_file::read(&dir)?;
     let had_regions = last
@@ -78,13 +129,12 @@ fn plan(command: &Dev) -> anyhow::Result<ClusterSpec> {
         Some(last) => existing_layout(command, last, regions)?,
         None => (command.nodes.unwrap_or(NODES), command.port.unwrap_or(PORT)),
     };
-    let shards = command.shards.map(|shards| format!("shards={shards}"));
     Ok(ClusterSpec {
         dir,
         nodes: nodes * regions,
         has_regions,
         port,
-        sets: shards.into_iter().chain(command.set.iter().cloned()).collect(),
+        sets: parameters(command),
         ..ClusterSpec::default()
     })
 }
@@ -111,20 +161,27 @@ fn existing_layout(command: &Dev, last: &ClusterFile, regions: u16) -> anyhow::R
 }
 
 /// Reports nodes that exit, and restarts them if `restart` is set, until a signal arrives.
-fn watch(cluster: &mut LocalCluster, dir: &Path, restart: bool, stop: &StopFlag) -> anyhow::Result<()> {
-    let mut restarts = Restarts::default();
+fn watch(
+    clusters: &mut [LocalCluster],
+    plans: &[ClusterSpec],
+    restart: bool,
+    stop: &StopFlag,
+) -> anyhow::Result<()> {
+    let mut schedules = Vec::from_iter(plans.iter().map(|_| Restarts::default()));
     while !stop.is_set() {
-        for (id, status) in cluster.reap_exited() {
-            if stop.is_set() {
-                break;
+        for ((cluster, plan), restarts) in clusters.iter_mut().zip(plans).zip(&mut schedules) {
+            for (id, status) in cluster.reap_exited() {
+                if stop.is_set() {
+                    break;
+                }
+                let pause = restart.then(|| restarts.schedule(id));
+                print_line(&exit_message(cluster, id, status, pause))?;
             }
-            let pause = restart.then(|| restarts.schedule(id));
-            print_line(&exit_message(cluster, id, status, pause))?;
-        }
-        for id in restarts.due() {
-            cluster.restart(id)?;
-            cluster_file::write(dir, &cluster.describe())?;
-            print_line(&format!("restarted node {id}"))?;
+            for id in restarts.due() {
+                cluster.restart(id)?;
+                cluster_file::write(&plan.dir, &cluster.describe())?;
+                print_line(&format!("restarted node {id}"))?;
+            }
         }
         thread::sleep(POLL_INTERVAL);
     }
@@ -228,9 +285,11 @@ Examples:
   quorate dev
   quorate dev --nodes 5 --port 8001 --data-dir /tmp/five --restart
   quorate dev --regions 2 --latency 80
+  quorate dev --active-active --regions 3 --nodes 1
 
 Node i listens on PORT + i - 1 and logs to DIR/node-i/quorate.log. Once all nodes are ready, DIR/cluster.json lists their
-addresses, process IDs and command lines. Running again with the same DIR restarts the cluster with its data.";
+addresses, process IDs and command lines. Running again with the same DIR restarts the cluster with its data.
+Each active-active region has its own directory with these files, such as DIR/east.";
 
 /// Run a local development cluster in the foreground.
 #[derive(Debug, Args)]
@@ -257,8 +316,12 @@ pub struct Dev {
     pub shards: Option<u16>,
 
     /// Number of regions. With 2, the nodes of east are followed by those of west, its standby [default: 1, or that of the cluster in DIR]
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=2))]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=5))]
     pub regions: Option<u16>,
+
+    /// Make each of two to five regions a cluster that accepts writes. All share their keys, except that east is the home of `east:*`, and so on
+    #[arg(long)]
+    pub active_active: bool,
 
     /// Round-trip time between the regions, in milliseconds [default: 100]
     #[arg(long, value_name = "MS", value_parser = clap::value_parser!(u64).range(0..=500))]
@@ -282,6 +345,7 @@ mod tests {
             restart: false,
             shards: None,
             regions: None,
+            active_active: false,
             latency: None,
             set: Vec::new(),
         }

@@ -6,7 +6,7 @@
 //! | [`dev`] | `quorate dev`, a development cluster |
 //! | [`demo`] | `quorate demo`, a failover demonstration |
 //! | `cluster_file` | `cluster.json`, which describes the nodes to scripts |
-//! | [`regions`] | two regions on one host |
+//! | [`regions`], `active_regions` | a standby region, and active-active regions, on one host |
 //! | [`proxy`] | a TCP proxy between the nodes, with latency and faults |
 //! | [`interrupt`] | SIGINT and SIGTERM handling |
 //! | [`parent`] | makes nodes exit with the process that started them |
@@ -17,6 +17,7 @@
     reason = "runs real processes, with real files, ports and time"
 )]
 
+mod active_regions;
 pub(crate) mod cluster_file;
 pub mod demo;
 pub mod dev;

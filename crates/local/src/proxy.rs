@@ -17,6 +17,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
 
 use crate::NODE_ID_STEP;
+use crate::regions::ACTIVE_NAMES;
 
 /// The size of the forwarding buffer, in bytes.
 const CHUNK_BYTES: usize = 64 << 10;
@@ -47,7 +48,7 @@ pub enum CallerId {
     Handshake,
     /// By its source address: node i connects from 127.0.1.i.
     Address,
-    /// By the name in the first request of an active-active region: `region1` is caller 1.
+    /// By the name in the first request of an active-active region: `region1` is caller 1, and so is the first of [`ACTIVE_NAMES`].
     RegionName,
 }
 
@@ -224,9 +225,14 @@ async fn read_handshake(
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
         if callers == CallerId::RegionName {
-            let digit = handshake
-                .windows(7)
-                .find_map(|word| char::from(*word.strip_prefix(b"region")?.first()?).to_digit(10));
+            let digit =
+                handshake.split(|byte| *byte == b'\n').find_map(|line| match line.strip_prefix(b"region") {
+                    Some(rest) => char::from(*rest.first()?).to_digit(10),
+                    None => (1..)
+                        .zip(ACTIVE_NAMES)
+                        .find(|(_, name)| line.trim_ascii() == name.as_bytes())
+                        .map(|(number, _)| number),
+                });
             if let Some(region) = digit {
                 return Ok(region.into());
             }

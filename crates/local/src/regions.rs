@@ -9,6 +9,8 @@ use crate::{ClusterSpec, LocalCluster, bus_port};
 
 /// The names of the regions.
 pub const NAMES: [&str; 2] = ["east", "west"];
+/// The names of active-active regions.
+pub const ACTIVE_NAMES: [&str; 5] = ["east", "west", "north", "south", "centre"];
 /// The default round-trip time between them, in milliseconds.
 pub const ROUND_TRIP_MS: u64 = 100;
 /// The offset of the proxy's port for a node from that node's client port.

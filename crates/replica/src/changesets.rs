@@ -23,11 +23,17 @@ use quorate_keyspace::regions::{Changeset, RegionId};
 use tokio::sync::Notify;
 
 use crate::durable::durable;
+use crate::recovery::void_file::VoidFile;
 
 /// The directory within the data directory.
 const DIRECTORY: &str = "changesets";
 /// A segment is written at this size.
 const SEGMENT_BYTES: u64 = 4 << 20;
+
+/// Files are removed in steps this far apart. On a file system that discards freed blocks, a burst delays the fsync of the log.
+const REMOVAL_INTERVAL_MS: u64 = 250;
+/// A step removes one file, and this fraction of the others.
+const REMOVAL_DIVISOR: usize = 128;
 
 /// A region, and the number of the first changeset of a segment.
 type Start = (RegionId, u64);
@@ -59,10 +65,19 @@ struct State {
     /// The group that the segments belong to. `None` while the cluster is no region.
     group: Option<u64>,
     segments: BTreeMap<Start, Segment>,
-    bytes: u64,
+    /// The size of the segments of each region.
+    bytes: BTreeMap<RegionId, u64>,
     has_directory: bool,
     /// The last file that was read for each region.
     cache: BTreeMap<RegionId, VecDeque<Changeset>>,
+    /// The files of dropped segments, and the log time of their last removal.
+    obsolete: (Vec<PathBuf>, u64),
+}
+
+impl State {
+    fn bytes_of(&mut self, region: RegionId) -> &mut u64 {
+        self.bytes.entry(region).or_default()
+    }
 }
 
 /// The retained changesets of one node. Clones share them.
@@ -123,7 +138,7 @@ impl Changesets {
                         (region as RegionId, first),
                         Segment { last, bytes, in_memory: VecDeque::new(), written },
                     );
-                    state.bytes += bytes;
+                    *state.bytes_of(region as RegionId) += bytes;
                 }
                 _ => stale.push(path),
             }
@@ -142,11 +157,19 @@ impl Changesets {
 
     fn take_from(&self, keyspace: &mut Keyspace) {
         self.follow_group(keyspace);
+        if keyspace.regions().is_some_and(|regions| regions.is_joining()) {
+            self.added.notify_waiters();
+        }
         let changesets = keyspace.take_changesets();
         let Some(regions) = keyspace.regions().filter(|_| !changesets.is_empty()) else { return };
         self.insert(changesets);
         for (region, (floor, _)) in regions.retained() {
             self.drop_up_to(region, floor);
+        }
+        let (files, removed_ms) = &mut self.state.borrow_mut().obsolete;
+        if !files.is_empty() && keyspace.time_ms() >= *removed_ms + REMOVAL_INTERVAL_MS {
+            *removed_ms = keyspace.time_ms();
+            self.remove_files(files.split_off(files.len() - 1 - files.len() / REMOVAL_DIVISOR));
         }
     }
 
@@ -162,7 +185,7 @@ impl Changesets {
                 Some((start, segment)) if segment.last + 1 == number && segment.written.is_none() => *start,
                 _ => (region, number),
             };
-            state.bytes += bytes;
+            *state.bytes_of(region) += bytes;
             let segment = state.segments.entry(start).or_insert(Segment {
                 last: 0,
                 bytes: 0,
@@ -186,18 +209,18 @@ impl Changesets {
             state.segments.range((region, 0)..=(region, floor)).next().map(|(start, _)| *start)
         {
             let mut segment = state.segments.remove(&start).expect("it was just found");
-            state.bytes -= segment.bytes;
+            *state.bytes_of(region) -= segment.bytes;
             if segment.last <= floor {
-                self.remove_files(
-                    segment.written.and(state.group).map(|group| self.path(group, start, segment.last)),
-                );
+                let file =
+                    segment.written.and(state.group).map(|group| self.path(group, start, segment.last));
+                state.obsolete.0.extend(file);
                 state.cache.remove(&region);
                 continue;
             }
             let count = if segment.written.is_some() { 0 } else { floor + 1 - start.1 };
             segment.bytes -=
                 segment.in_memory.drain(..count as usize).map(|gone| gone.bytes().len() as u64).sum::<u64>();
-            state.bytes += segment.bytes;
+            *state.bytes_of(region) += segment.bytes;
             state.segments.insert((region, start.1 + count), segment);
             return;
         }
@@ -284,7 +307,7 @@ impl Changesets {
                 Ok(changesets) => state.cache.insert(region, changesets),
                 Err(error) => {
                     tracing::warn!(%error, "{} cannot be read: fetching its changesets from another node", path.display());
-                    state.bytes -= segment.bytes;
+                    *state.bytes.entry(region).or_default() -= segment.bytes;
                     state.segments.remove(&start);
                     self.remove_files([path]);
                     return Vec::new();
@@ -338,7 +361,19 @@ impl Changesets {
     /// The size of all retained changesets.
     #[must_use]
     pub fn bytes(&self) -> u64 {
-        self.state.borrow().bytes
+        self.state.borrow().bytes.values().sum()
+    }
+
+    /// The size of the retained changesets of one region.
+    #[must_use]
+    pub fn bytes_of(&self, region: RegionId) -> u64 {
+        self.state.borrow().bytes.get(&region).copied().unwrap_or(0)
+    }
+
+    /// The file for the void writes of a membership: a group and this region's ID in it.
+    #[must_use]
+    pub fn void_file(&self, identity: (u64, RegionId)) -> VoidFile<'_> {
+        VoidFile::new(&*self.disk, self.dir.parent().expect("it is in the data directory"), identity)
     }
 
     /// The approximate size of a region's changesets after a number.

@@ -6,7 +6,7 @@
 //! | `startup` | options and configuration of `quorate server`, validated before the node starts |
 //! | `node` | the threads of a running node, its startup and its shutdown |
 //! | `process` | allocator, logging, signals, panics and resource limits |
-//! | `subcommands` | `status`, `check`, `upgrade`, `replay` and `proxy` |
+//! | `subcommands` | `status`, `check`, `upgrade`, `region`, `replay` and `proxy` |
 //!
 //! The other subcommands are in `quorate_local` (`dev`, `demo`), `quorate_torture`, `quorate_backup` (`backup`, `restore`, `recover`),
 //! `quorate_transfer` (`import`, `export`, `compare`) and `quorate_tls`.
@@ -30,7 +30,7 @@ use quorate_local::{demo, dev, parent};
 use cli::{Cli, Command, manual};
 use process::{allocator, logging, panics, signals};
 use startup::args;
-use subcommands::{check, proxy, replay, status, upgrade};
+use subcommands::{check, proxy, region, replay, status, upgrade};
 
 #[global_allocator]
 static ALLOCATOR: allocator::CountingAllocator = allocator::CountingAllocator;
@@ -49,6 +49,7 @@ fn main() -> ExitCode {
         Command::Status(command) => status::run(&command),
         Command::Upgrade(command) => upgrade::run(&command),
         Command::Recover(command) => recover::run(&command),
+        Command::Region(command) => region::run(&command),
         Command::Replay(command) => replay::run(&command),
         Command::Backup(command) => quorate_backup::run(&command).map(|()| ExitCode::SUCCESS),
         Command::Restore(command) => restore::run(&command),

@@ -206,6 +206,22 @@ fn dev_runs_two_regions_and_remembers_them() {
 }
 
 #[test]
+fn dev_runs_active_active_regions_and_remembers_them() {
+    let dir = tempfile::tempdir().unwrap();
+    let start = ["dev", "--data-dir", dir.path().to_str().unwrap()];
+    let options = ["--active-active", "--port", "17220", "--nodes", "1"];
+    let mut first = Running::start(QUORATE, &[&start[..], &options].concat());
+    eventually("the group is formed", || dir.path().join("west/cluster.json").exists().then_some(()));
+    assert_eq!(call("127.0.0.1:17221", &["INCR", "east:n"]), Some(Value::Int(1)));
+    let shared = call("127.0.0.1:17221", &["LOCK", "lock", "1000"]).unwrap();
+    assert!(shared.as_error().is_some_and(|error| error.starts_with("NOHOME")), "{shared:?}");
+    first.signal(Signal::INT);
+    assert_eq!(first.end(), Some(0));
+    let _again = Running::start(QUORATE, &start);
+    assert_eq!(eventually("the home answers", || get("127.0.0.1:17221", "east:n")), "1");
+}
+
+#[test]
 fn nodes_never_outlive_dev() {
     let dir = tempfile::tempdir().unwrap();
     let (mut dev, cluster) = dev(dir.path(), &["--port", "17030"]);

@@ -116,7 +116,7 @@ pub(crate) struct State {
 impl State {
     pub(crate) fn new(node: Rc<Node>, connection: Rc<Connection>) -> Self {
         let client: Rc<dyn Client> = connection.clone();
-        let was_authenticated = connection.auth.authenticated.get();
+        let was_authenticated = connection.is_trusted();
         let watches = Watches::new(&node, &connection);
         Self {
             node,
@@ -141,7 +141,7 @@ impl State {
 
     /// Whether the connection has authenticated since the last call.
     pub(crate) fn limits_changed(&mut self) -> bool {
-        let now = self.connection.auth.authenticated.get();
+        let now = self.connection.is_trusted();
         std::mem::replace(&mut self.was_authenticated, now) != now
     }
 
@@ -393,6 +393,12 @@ impl State {
         let dispatched = match command.handler {
             Handler::ReadOrBlock { .. } if command.may_block(args) => self.write(command, args),
             Handler::Write(_) => self.write(command, args),
+            Handler::SessionOrWrite(_)
+                if command.control == Control::Publish
+                    && self.node.replica.with_keyspace(|k| k.sends_all_messages()) =>
+            {
+                self.write(command, args)
+            }
             Handler::Read(_) | Handler::ReadOrBlock { .. } => self.read(command, args),
             Handler::Connection(_) if self.connection.is_resp2_subscriber() => {
                 self.session_command(command, args)

@@ -361,7 +361,7 @@ async fn dispatch_command(
     args: &[&[u8]],
     bytes: usize,
 ) -> io::Result<Dispatched> {
-    if state.node.renamed.is_empty() {
+    if state.node.renamed.is_empty() || crate::regions::link::is_request(args) {
         return dispatch_resolved(stream, state, args, bytes).await;
     }
     let node = state.node.clone();

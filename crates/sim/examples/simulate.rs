@@ -5,7 +5,8 @@
 //! history to standard error, and the summary gives the command that replays it. The exit code is 1 if any run failed. QUORATE_SIM_HISTORY
 //! prints the client history of every run. QUORATE_SIM_SPREAD gives every run nodes that host only some shards. QUORATE_SIM_SHARED
 //! starts every run with several shards in one log. QUORATE_SIM_REGIONS runs the simulation of a standby region instead, or
-//! with the value `active` that of active-active regions. QUORATE_SIM_OPERATOR runs the operator who follows the runbooks.
+//! with the value `active` that of active-active regions. QUORATE_SIM_OPERATOR runs the operator who follows the runbooks,
+//! with the value `groups` in a group of active-active regions.
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this binary prints a report")]
 #![allow(
@@ -67,8 +68,12 @@ type Simulation = fn(u64) -> (Duration, usize);
 
 /// The separate simulation that the environment selects, if any, and the command that runs it.
 fn separate_simulation() -> Option<(&'static str, Simulation)> {
-    if std::env::var_os("QUORATE_SIM_OPERATOR").is_some() {
-        return Some(("make operator", simulation::runbooks::run));
+    match std::env::var_os("QUORATE_SIM_OPERATOR") {
+        Some(kind) if kind == "groups" => {
+            return Some(("make operator-groups", simulation::runbooks::groups::run));
+        }
+        Some(_) => return Some(("make operator", simulation::runbooks::run)),
+        None => {}
     }
     Some(match std::env::var_os("QUORATE_SIM_REGIONS")? == "active" {
         true => ("QUORATE_SIM_REGIONS=active make sim", simulation::active_regions::run),

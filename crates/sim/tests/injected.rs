@@ -342,7 +342,7 @@ fn bugs_of_users_and_eviction_are_caught() {
 fn bugs_of_active_active_regions_are_caught() {
     prove(active_regions::SCENARIOS, |bug| match bug {
         Bug::EffectsInArrivalOrder => Promise::Converged,
-        Bug::RegionSplitsItsLog => Promise::Assertions,
+        Bug::RegionSplitsItsLog | Bug::EvictsWithoutAsking => Promise::Assertions,
         Bug::ChangesetsNotFlushed => Promise::Heals,
         _ => Promise::Accounted,
     });

@@ -295,6 +295,8 @@ getters! {
     region: Arc<str> = "region" |slot| slot.text();
     /// The secret of active-active regions.
     region_secret: Arc<str> = "region-secret" |slot| slot.text();
+    /// A second secret that this node accepts from other regions.
+    region_secret_alternate: Arc<str> = "region-secret-alternate" |slot| slot.text();
     /// The addresses at which other active-active regions reach this one, if they are configured.
     region_addresses: Arc<str> = "region-addresses" |slot| slot.text();
     /// The time between two exchanges with other active-active regions.

@@ -238,7 +238,7 @@ impl Cluster {
                     break;
                 }
             }
-            // Such files appear only while a node starts.
+            // Such files appear only while a node starts. An active-active region looks for its own.
             if Instant::now() >= next_listing && (has_files || now.elapsed() < STARTUP_TIME) {
                 next_listing = Instant::now() + FILES_INTERVAL;
                 has_files = self.warn_of_dropped_data();
@@ -247,7 +247,7 @@ impl Cluster {
     }
 
     /// Warns of what a rewind or a recovery has left for the operator. Returns whether there is anything.
-    fn warn_of_dropped_data(&self) -> bool {
+    pub fn warn_of_dropped_data(&self) -> bool {
         let (env, dir) = (&self.inner.regions.env, self.consensus().identity().dir());
         let file = lost_write_files(env, dir).pop().map(|file| {
             let cause = if names(&self.consensus().view()).is_empty() { "recovery" } else { "takeover" };

@@ -192,10 +192,11 @@ impl Keyspace {
             Err(error) => return self.reject_entry(index, entry_term, payload, error),
         };
         self.events.begin(None);
-        // A caller that stores changesets has taken those of the last entry.
-        self.observers.regions.iter_mut().for_each(|regions| regions.outbox.clear());
         // A skipped batch raises the cluster version too, because the batch that raises it is not resent.
         self.meta.level = self.meta.level.max(header.semantics);
+        if self.observers.regions.is_some() {
+            self.begin_entry_in_region();
+        }
         self.memory_short = header.memory_short;
         self.few_replicas = header.few_replicas;
         self.subscribers.clear();

@@ -89,7 +89,7 @@ impl Keyspace {
         [("lock", locks), ("lease", self.meta.leases.len()), ("session", self.meta.sessions.len())]
     }
 
-    pub(super) fn queue(&self, db: usize, key: &[u8]) -> Option<&Queue> {
+    pub(crate) fn queue(&self, db: usize, key: &[u8]) -> Option<&Queue> {
         match &self.live(db, self.hash(key), key)?.value {
             Value::Queue(queue) => Some(queue),
             _ => None,

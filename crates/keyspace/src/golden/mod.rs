@@ -63,7 +63,7 @@ fn describe(command: &'static Command, args: &[&[u8]]) -> String {
     );
     if command.flags.intersects(Flags::WRITE | Flags::BLOCKING) && !command.flags.contains(Flags::INTERNAL) {
         let Effects { psync, lost, .. } = command.effects;
-        let region = Region::for_arguments(&command.effects, args);
+        let region = Region::released(&command.effects, args);
         words.push(format!("psync={psync:?} region={region:?} lost={lost:?}"));
     }
     words.join(" ")

@@ -62,19 +62,7 @@ impl KeyChange<'_> {
 impl Cause<'_> {
     /// The position of an option. Keys and values are not searched.
     fn option_at(&self, name: &str) -> Option<usize> {
-        let mut at = match self.effects.options {
-            Options::From(at) => at,
-            Options::AfterPairs => 2 + 2 * parse_i64(self.args[1])? as usize,
-            Options::None | Options::Implied(_) => return None,
-        };
-        loop {
-            at += match &self.args.get(at)?.to_ascii_uppercase()[..] {
-                word if word == name.as_bytes() => return Some(at),
-                b"FIELDS" => 2 + 2 * parse_i64(self.args.get(at + 1)?)? as usize,
-                b"IFEQ" | b"IFNE" | b"IFDEQ" | b"IFDNE" => 2,
-                _ => 1,
-            };
-        }
+        self.effects.option_at(self.args, |word| word == name.as_bytes())
     }
 
     /// The fields of HSETEX.

@@ -24,7 +24,7 @@ mod expiry;
 mod guard;
 mod keys;
 mod overwrites;
-mod queues;
+pub(crate) mod queues;
 mod retries;
 mod streams;
 mod strings;
@@ -39,8 +39,8 @@ pub use commands::untranslated;
 pub use retries::{Replay, replays_request};
 
 /// The most arguments of a command in a script, and the most bytes that a script is given.
-const SCRIPT_ARGS_MAX: usize = 7000;
-const SCRIPT_BYTES_MAX: usize = 8 << 20;
+pub(crate) const SCRIPT_ARGS_MAX: usize = 7000;
+pub(crate) const SCRIPT_BYTES_MAX: usize = 8 << 20;
 
 /// The commands that repeat one write or transaction: each in RESP, with its database.
 pub type Commands = Vec<(usize, Vec<u8>)>;

@@ -32,7 +32,7 @@ const MERGE_UNLESS_SKIPPED: &[u8] = b"local jobs = {} for i = 3, #ARGV, 2 do \
 const MERGED_MAX: usize = 10_000;
 
 /// The words of a command.
-pub(super) struct Line(Vec<Vec<u8>>);
+pub(crate) struct Line(Vec<Vec<u8>>);
 
 impl Line {
     fn of(words: &[&[u8]]) -> Self {
@@ -60,7 +60,7 @@ impl Line {
         self.option("GROUP", &task.group);
     }
 
-    pub(super) fn words(&self) -> Vec<&[u8]> {
+    pub(crate) fn words(&self) -> Vec<&[u8]> {
         self.0.iter().map(Vec::as_slice).collect()
     }
 }
@@ -237,7 +237,7 @@ fn remove_unchanged(old: &mut Queue, new: &mut Queue, now_ms: u64) {
 }
 
 /// The commands for the settings that differ.
-fn settings(key: &[u8], old: Settings, new: Settings) -> Vec<Line> {
+pub(crate) fn settings(key: &[u8], old: Settings, new: Settings) -> Vec<Line> {
     let options = |settings: Settings| {
         let Settings {
             tries,
@@ -295,7 +295,7 @@ fn merge(key: &[u8], old: Option<&Job>, new: Option<&Job>, queue: &Queue, now_ms
 }
 
 /// The command that adds a job, or the remaining steps of a saga.
-pub(super) fn add(key: &[u8], job: &Job, queue: &Queue, now_ms: u64) -> Line {
+pub(crate) fn add(key: &[u8], job: &Job, queue: &Queue, now_ms: u64) -> Line {
     if let Some(saga) = &job.saga {
         let mut line = Line::of(&[b"QSAGA", key, &job.name]);
         if saga.is_compensating {

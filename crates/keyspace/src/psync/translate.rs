@@ -37,6 +37,14 @@ struct Cause<'a> {
     random: Random,
 }
 
+/// How the write of another active-active region has changed a key in place.
+pub(crate) enum RemoteChange<'a> {
+    /// As these commands do. The key then has this expiry time, or 0.
+    Lines(&'a [Vec<Vec<u8>>], u64),
+    /// In at most these members.
+    Members(&'a [&'a [u8]]),
+}
+
 impl WriteCtx<'_> {
     /// Runs a command, and records its effect for Redis replicas.
     #[cold]
@@ -98,6 +106,27 @@ impl Keyspace {
                 args: &[],
                 random: Random::new(0),
             });
+        }
+    }
+
+    /// Translates the last change of a key.
+    pub(crate) fn journal_remote(&mut self, db: usize, key: &[u8], change: RemoteChange<'_>) {
+        match change {
+            RemoteChange::Members(args) => {
+                let (effects, random) = (&Effects::MEMBERS, Random::new(0));
+                self.put_touched(&mut Cause { effects, translation: Psync::Members, db, args, random });
+            }
+            RemoteChange::Lines(lines, expiry_ms) => {
+                let Some(journal) = self.observers.journal.as_deref_mut() else { return };
+                (journal.touched, journal.keeps_values) = Default::default();
+                lines
+                    .iter()
+                    .for_each(|line| journal.line(db, &Vec::from_iter(line.iter().map(Vec::as_slice))));
+                // The commands may have emptied a list, and created it again.
+                if expiry_ms != 0 {
+                    journal.line(db, &[b"PEXPIREAT", key, expiry_ms.to_string().as_bytes()]);
+                }
+            }
         }
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use quorate_data::error::CommandError;
+use quorate_data::number::parse_i64;
 use quorate_data::types::stream::StreamId;
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
@@ -12,13 +13,13 @@ use crate::command::admission::Route;
 use crate::command::routing::{resolve_any, unwrap_once};
 use crate::command::{Change, Command, Control, Flags, Handler, Nested, Props, ScriptSource, Secrets};
 use crate::state::keyspace::Keyspace;
+use crate::state::regions::Regions;
+use crate::state::regions::history::KeyId;
 use crate::state::regions::table::{Destination, Placement, SLOTS, Scope, Service, slot_of};
 use crate::state::users::NODE_USER;
 
 /// The sequence numbers of stream IDs that a region uses within one millisecond.
 const STREAM_SEQUENCES: u64 = 1_000_000;
-/// How far the token of another region's ONCE session may be ahead of this region's tokens: a minute.
-const TOKEN_LEAD_MAX: u64 = 60_000_000;
 
 const TOO_MANY_EFFECTS: CommandError = CommandError::fixed(
     "CLUSTERDOWN OVERLOADED the command was not applied: the writes before it have produced too many changes for the other regions. Try again",
@@ -27,6 +28,9 @@ const JOINING: CommandError =
     CommandError::fixed("LOADING this region is loading its first copy of the data. Nothing was applied");
 const REMOVED: CommandError = CommandError::fixed(
     "CLUSTERDOWN REGION the command was not applied: this region was removed from its group. See QUORATE REGION JOIN and LEAVE",
+);
+const FORKED: CommandError = CommandError::fixed(
+    "CLUSTERDOWN REGION the command was not applied: this region was recovered or rolled back, and is no member of its group until it joins again. See QUORATE REGION JOIN and LEAVE",
 );
 const MOVING: CommandError = CommandError::fixed(
     "CLUSTERDOWN REGION the command was not applied: the writers of its keys are changing",
@@ -76,6 +80,12 @@ impl Placement {
     /// The regions in which a command may run.
     #[must_use]
     pub fn scope(&self, command: &'static Command, args: &[&[u8]]) -> Scope {
+        let session = args.get(1).filter(|_| command.nested == Nested::Once && self.routes_sessions);
+        let session = session.and_then(|token| parse_i64(token)).map(|token| Scope::of_session(token as u64));
+        self.scope_of_keys(command, args).and(session.unwrap_or(Scope::ANYWHERE))
+    }
+
+    fn scope_of_keys(&self, command: &'static Command, args: &[&[u8]]) -> Scope {
         let (command, keys) = subject(command, args);
         if command.has(Props::PRIMARY_REGION) {
             return self.scope_of_primary();
@@ -133,6 +143,7 @@ impl Placement {
             _ if scope == Scope::ANYWHERE && self.is_active() => None,
             (Service::Joining, _) => Some(JOINING),
             (Service::Removed, _) => Some(REMOVED),
+            (Service::Forked, _) => Some(FORKED),
             (_, Destination::Here) => None,
             (_, Destination::Nowhere) => Some(NO_COMMON_WRITER),
             (_, Destination::Region(home)) if route == Route::Script => Some(CommandError::new(format!(
@@ -219,17 +230,19 @@ impl Keyspace {
         if lacks_home || shares_claims { Err(NO_HOME) } else { Ok(()) }
     }
 
-    /// The error for a transaction with these command lines and watched keys, unless all of it may run in this region now.
+    /// Called before a transaction with these command lines and watched keys. Returns an error unless all of it may run in this region
+    /// now.
     pub(crate) fn refuses_transaction<'a>(
-        &self,
+        &mut self,
         lines: impl Iterator<Item = &'a [&'a [u8]]>,
         watched: impl Iterator<Item = &'a [u8]>,
     ) -> Option<CommandError> {
-        let placement = self.placement()?;
+        let (placement, watched) = (self.placement()?.clone(), Vec::from_iter(watched));
         let commands = lines.filter_map(|args| Some(placement.scope(resolve_any(args)?, args)));
         let scope = commands
-            .chain(watched.map(|key| placement.scope_of_key(key, false)))
+            .chain(watched.iter().map(|key| placement.scope_of_key(key, false)))
             .fold(Scope::ANYWHERE, Scope::and);
+        self.begin_transaction_in_region(scope, &watched);
         let refusal = placement.refusal(scope, Route::Transaction);
         let refusal = refusal
             .or(self.has_too_many_effects().then_some(TOO_MANY_EFFECTS))
@@ -250,13 +263,36 @@ impl Keyspace {
     }
 
     /// Whether this cluster may change the users now.
-    pub(crate) fn owns_users(&self) -> bool {
+    #[must_use]
+    pub fn owns_users(&self) -> bool {
         self.placement().is_none_or(|placement| placement.is_primary())
     }
 
     /// Whether this cluster may write a key now, for instance to evict it.
     pub(crate) fn writes_key(&self, key: &[u8]) -> bool {
         self.placement().is_none_or(|placement| placement.may_write(key))
+    }
+
+    /// Whether this cluster may choose a key for eviction. Nothing tells whether a region that is cut off uses a shared key, so only a key
+    /// that it cannot have is evicted meanwhile (R172).
+    pub(crate) fn may_evict(&self, db: usize, key: &[u8]) -> bool {
+        let is_new = |regions: &Regions| {
+            let oldest = regions.checkpoint.as_ref().unwrap_or(&regions.live);
+            oldest
+                .keys
+                .get(KeyId { hash: self.hash(key), db, key })
+                .is_some_and(|history| history.base.is_none())
+        };
+        self.writes_key(key)
+            && self
+                .regions()
+                .is_none_or(|regions| !regions.is_partitioned() || !self.is_shared(key) || is_new(regions))
+    }
+
+    /// Whether several active-active regions write a key.
+    #[must_use]
+    pub fn is_shared(&self, key: &[u8]) -> bool {
+        self.placement().is_some_and(|placement| placement.is_shared(key))
     }
 
     /// Whether this cluster fires the timers of a key, and appends captured changes to it (R155).
@@ -277,19 +313,6 @@ impl Keyspace {
         self.placement().map_or(least, |placement| {
             least + (u64::from(slot_of(placement.me)) + slots - least % slots) % slots
         })
-    }
-
-    /// Opens a ONCE session of another region at its first forwarded command, unless this region may have had it before.
-    pub(crate) fn open_foreign_session(&mut self, token: u64) {
-        let Some(regions) = &mut self.observers.regions else { return };
-        let core = &mut regions.core;
-        core.forgotten_session = core.forgotten_session.max(self.meta.sessions.take_last_dropped());
-        let newest = self.meta.last_token.max(self.meta.time_ms * 1000) + TOKEN_LEAD_MAX;
-        let is_new =
-            (core.forgotten_session + 1..newest).contains(&token) && !self.meta.sessions.contains(token);
-        if is_new && self.own_token(token) != token {
-            self.meta.sessions.begin(token, self.new_owner(), self.meta.time_ms);
-        }
     }
 
     /// The source of the script that an EVALSHA names, if this region has it. Regions do not share their script caches.

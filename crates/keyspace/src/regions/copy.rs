@@ -23,6 +23,8 @@ const KEY: u8 = 1;
 const CONFIG: u8 = 2;
 /// The region state, which ends the copy.
 const STATE: u8 = 3;
+/// A ONCE session, one of its results, or a capture. From cluster version 8 on.
+const NOTE: u8 = 4;
 
 const NOT_EMPTY: CommandError = CommandError::fixed(
     "ERR only an empty cluster or a removed region can join. Its keys, users and functions are then replaced",
@@ -94,6 +96,8 @@ impl RegionCopy {
             )));
         }
         put_item(out, CONFIG, &keyspace.encode_config(&live.progress.table));
+        let has_notes = source.follows_merge_rules;
+        keyspace.all_notes().filter(|_| has_notes).for_each(|note| put_item(out, NOTE, &to_bytes(&note)));
         let stored: super::Vector =
             live.progress.peers.iter().map(|(region, peer)| (*region, peer.received.0)).collect();
         let Core { group, config_stamp, history_bytes_max, .. } = source.core;
@@ -102,11 +106,15 @@ impl RegionCopy {
             group,
             config_stamp,
             history_bytes_max,
+            forgotten_session: if has_notes { source.core.forgotten_session } else { 0 },
             copied: stored.clone(),
             stored,
             ..Core::default()
         };
-        let (mut writer, mut body) = (Writer::new(&Regions { core, live, ..Regions::default() }), Vec::new());
+        let (mut writer, mut body) = (
+            Writer::new(&Regions { core, live, installing: source.installing, ..Regions::default() }),
+            Vec::new(),
+        );
         put_bytes(&mut body, &to_bytes(&(source.core.me, keyspace.time_ms())));
         body.extend(
             std::iter::repeat_with(|| writer.slice()).take_while(|slice| !slice.is_empty()).flatten(),
@@ -142,12 +150,20 @@ impl Keyspace {
             if !is_injected(Bug::VoidWritesStay) {
                 self.flush_all();
             }
+            let follows_merge_rules = self.level().follows_merge_rules;
+            if follows_merge_rules {
+                self.forget_notes();
+            }
             let core = Core {
                 phase: Phase::Joining { attempt, next_chunk: 0, pending: Vec::new() },
                 ..Core::default()
             };
-            self.observers.regions =
-                Some(Box::new(Regions { core, conflicts: kept.unwrap_or_default(), ..Regions::default() }));
+            self.observers.regions = Some(Box::new(Regions {
+                core,
+                conflicts: kept.unwrap_or_default(),
+                follows_merge_rules,
+                ..Regions::default()
+            }));
             self.meta.sessions.take_last_dropped();
         }
         let mut pending = match self.observers.regions.as_mut().map(|regions| &mut regions.core.phase) {
@@ -187,13 +203,15 @@ impl Keyspace {
                 );
             }
             CONFIG => self.unrecorded(|keyspace| keyspace.install_config(body))?,
+            NOTE if self.level().follows_merge_rules => self.adopt_note(from_bytes(body)?),
             STATE => {
                 let ((source, time_ms), mut reader) =
                     (from_bytes(take_bytes(&mut body)?)?, Reader::default());
                 reader.push(body, &self.settings.rules, self.databases())?;
                 // This region's writes must be later than those of the copy (R162).
-                let regions =
-                    Some(reader.finish()?).filter(|_| self.meta.time_ms > time_ms).ok_or(DecodeError)?;
+                let regions = Some(reader.finish(self.level())?)
+                    .filter(|_| self.meta.time_ms > time_ms)
+                    .ok_or(DecodeError)?;
                 self.start_as_region(regions, source);
             }
             _ => return Err(DecodeError),
@@ -203,8 +221,12 @@ impl Keyspace {
 
     /// Ends the copy. The effects of the source's open changeset are taken out again, because that changeset will arrive whole.
     fn start_as_region(&mut self, mut regions: Box<Regions>, source: RegionId) {
-        regions.conflicts =
-            self.observers.regions.take().map(|joining| joining.conflicts).unwrap_or_default();
+        let joining = self.observers.regions.take().unwrap_or_default();
+        regions.conflicts = joining.conflicts;
+        if regions.follows_merge_rules {
+            regions.core.forgotten_session =
+                regions.core.forgotten_session.max(joining.core.forgotten_session);
+        }
         let open = regions.live.progress.number_of(source) + 1;
         let is_open = |effect: &crate::state::regions::effect::Effect| {
             (effect.region(), effect.origin.number) == (source, open)

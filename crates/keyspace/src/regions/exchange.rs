@@ -8,26 +8,32 @@ use std::collections::BTreeMap;
 use quorate_data::encodings::EncodingRules;
 use quorate_data::error::CommandError;
 use quorate_data::small_bytes::SmallBytes;
-use quorate_data::value::Value;
 use quorate_data::varint::put_bytes;
 use quorate_inject::{Bug, is_injected};
 use serde::{Deserialize, Serialize};
 
 use super::NO_GROUP;
 use super::config::Config;
+use super::install::SLICE_KEYS;
+use crate::state::change_capture::Capture;
 use crate::state::database::Database;
 use crate::state::events::EventBuffer;
 use crate::state::key::Key;
-use crate::state::keyspace::{Expiry, Keyspace, is_past};
+use crate::state::keyspace::Keyspace;
 use crate::state::regions::changeset::{
     Changeset, Header, PART_BYTES_MAX, Vector, from_bytes, number_in, parse_body, raise,
 };
 use crate::state::regions::effect::{Effect, Origin};
-use crate::state::regions::history::{Fold, KeyId, Lag};
+use crate::state::regions::history::{Fold, KeyHistory, KeyId, Lag};
+use crate::state::regions::note::{NOTE_DB, Note};
 use crate::state::regions::progress::{Presence, Progress};
 use crate::state::regions::run::Stored;
 use crate::state::regions::table::{RegionId, Table};
 use crate::state::regions::{Link, MergeState, Phase, Regions, Target};
+
+/// A sweep visits at least this many keys. From cluster version 8 on, it visits fewer if the last one is less than `SWEEP_MS` ago.
+const SWEEP_KEYS: u64 = 8192;
+const SWEEP_MS: u64 = 100;
 
 /// The leader's instructions for one exchange. Apply ignores whatever does not fit its state.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -57,6 +63,7 @@ struct Surroundings<'a> {
     events: &'a mut EventBuffer,
     rules: &'a EncodingRules,
     lagging: Vec<Lagging>,
+    notes: Vec<Note>,
 }
 
 /// The conditions under which a merge state takes a changeset.
@@ -165,6 +172,11 @@ impl Regions {
             }
         }
         for (db, key, time_ms, bytes) in effects {
+            if db == NOTE_DB && is_new_to_clients {
+                let is_current =
+                    |note: &Note| target == Target::Live || !matches!(note, Note::Message { .. });
+                around.notes.extend(from_bytes(bytes).ok().filter(is_current));
+            }
             let Some(database) = around.databases.get(db) else { continue };
             let effect = Effect { origin: origin.clone(), time_ms, bytes: SmallBytes::new(bytes) };
             if let Some((class, event)) = effect.event().filter(|_| target == Target::Live) {
@@ -194,14 +206,33 @@ impl Regions {
     }
 
     /// Advances the fold points and sweeps.
-    fn fold(&mut self, rules: &EncodingRules) {
-        for (state, is_live) in
-            [(&mut self.live, true)].into_iter().chain(self.rebuild.as_mut().map(|rebuild| (rebuild, false)))
-        {
-            state.progress.advance(self.core.me);
-            state
-                .keys
-                .sweep(is_live, &mut Fold::new(&state.progress, rules, &mut self.conflicts, &mut self.bases));
+    ///
+    /// A key that is missing and at rest needs no history in any state. From cluster version 8 on the checkpoint and the rebuild drop
+    /// theirs, so that a key that has come and gone in a partition leaves nothing.
+    fn fold(&mut self, around: &Surroundings<'_>, keys_min: u64) {
+        let Self { core, live, checkpoint, rebuild, conflicts, bases, follows_merge_rules: prunes, .. } =
+            self;
+        let is_missing =
+            |id: KeyId<'_>| *prunes && around.databases[id.db].table.get(id.hash, id.key).is_none();
+        live.progress.advance(core.me);
+        let fold = &mut Fold::new(&live.progress, around.rules, conflicts, bases, *prunes);
+        let prune = |id: KeyId<'_>| {
+            checkpoint.iter_mut().filter(|_| is_missing(id)).for_each(|state| state.keys.remove_if_blank(id));
+        };
+        live.keys.sweep(keys_min, fold, |_, history| history.is_obsolete(&live.progress), prune);
+        let Some((rebuild, checkpoint)) = rebuild.as_mut().zip(checkpoint.as_mut()) else { return };
+        rebuild.progress.advance(core.me);
+        let has_ended = |hash, history: &KeyHistory| {
+            let id = history.id(hash);
+            history.has_ended(rebuild.progress.point_ms, || checkpoint.keys.is_blank(id))
+                && is_missing(id)
+                && !live.keys.contains(id)
+        };
+        let (fold, mut ended) =
+            (&mut Fold::new(&rebuild.progress, around.rules, conflicts, bases, *prunes), Vec::new());
+        rebuild.keys.sweep(keys_min, fold, has_ended, |id| ended.push((id.hash, id.db, Key::new(id.key))));
+        for (hash, db, key) in ended {
+            checkpoint.keys.remove_if_blank(KeyId { hash, db, key: key.as_bytes() });
         }
     }
 
@@ -218,14 +249,19 @@ impl Regions {
         }
     }
 
-    /// Replaces the live state by the rebuild, if that has all its changesets and the causes of its own. Returns the keys that change.
-    fn finish_rebuild(&mut self, now_ms: u64) -> Option<Vec<Lagging>> {
+    /// Replaces the live state by the rebuild, if that has all its changesets and the causes of its own. Returns whether the keys must be
+    /// installed at once, because the rebuild may have changed keys that are homed here.
+    fn finish_rebuild(&mut self, now_ms: u64) -> Option<bool> {
         let mut rebuild = self.rebuild.take_if(|rebuild| {
             let (progress, live) = (&rebuild.progress, &self.live.progress);
             live.peers.iter().all(|(region, peer)| progress.number_of(*region) >= peer.last.number)
                 && progress.peers.values().all(|peer| progress.has_causes_of(&peer.last))
                 && !rebuild.is_overfull(self.core.history_bytes_max)
+                && self.installing.is_none()
         })?;
+        let is_urgent = !self.follows_merge_rules
+            || !self.live.progress.is_settled(self.core.me)
+            || self.live.progress.has_leaving();
         rebuild.progress.replaced_ms = now_ms;
         if rebuild.progress.table.id != self.live.progress.table.id {
             self.table_changed();
@@ -236,8 +272,8 @@ impl Regions {
             self.checkpoint = Some(checkpoint);
         }
         self.discarded.push(std::mem::replace(&mut self.live, rebuild));
-        let lagging = self.live.keys.iter().filter(|(_, history)| history.lag == Lag::Replay);
-        Some(lagging.map(|(hash, history)| (*hash, history.db, history.key.clone())).collect())
+        self.installing = Some(0);
+        Some(is_urgent)
     }
 }
 
@@ -249,11 +285,14 @@ impl Keyspace {
             events: &mut self.events,
             rules: &self.settings.rules,
             lagging: Vec::new(),
+            notes: Vec::new(),
         };
         if let Some(regions) = &mut self.observers.regions {
             change(regions, &mut around);
         }
-        around.lagging
+        let Surroundings { lagging, notes, .. } = around;
+        notes.into_iter().for_each(|note| self.adopt_note(note));
+        lagging
     }
 
     /// Closes the open changeset, which may be empty.
@@ -321,6 +360,9 @@ impl Keyspace {
         regions.core.links.clone_from(&exchange.links);
         (regions.core.history_bytes_max, regions.conflicts.totals.len_max) =
             (exchange.history_bytes_max, exchange.conflicts_max);
+        let own = regions.live.progress.peers.get(&regions.core.me).filter(|_| regions.follows_merge_rules);
+        let elapsed_ms = own.map_or(u64::MAX, |own| self.meta.time_ms.saturating_sub(own.last.closed_ms));
+        let sweep_keys = SWEEP_KEYS * elapsed_ms.clamp(1, SWEEP_MS) / SWEEP_MS;
         let (postponed, first_new) = (std::mem::take(&mut regions.postponed), regions.outbox.len());
         self.close_changeset();
         self.update_keys(postponed);
@@ -356,66 +398,15 @@ impl Keyspace {
         }
         // All keys of an exchange change in this one entry (R171).
         self.update_keys(lagging);
-        let mut rebuilt = None;
+        let mut is_urgent = None;
         self.with_regions(|regions, around| {
-            regions.fold(around.rules);
-            rebuilt = regions.finish_rebuild(now_ms);
+            regions.fold(around, sweep_keys);
+            is_urgent = regions.finish_rebuild(now_ms);
             regions.detach_laggards();
         });
-        if let Some(lagging) = rebuilt {
-            self.update_keys(lagging);
-            self.mark_capture_gaps();
-        }
+        self.install_next(if is_urgent == Some(true) { usize::MAX } else { SLICE_KEYS });
         self.adopt_from_regions();
         Ok(())
-    }
-
-    /// Gives these keys the values that their histories have.
-    pub(super) fn update_keys(&mut self, lagging: Vec<Lagging>) {
-        for (hash, db, key) in &lagging {
-            let Some(regions) = &mut self.observers.regions else { return };
-            let (id, now_ms, rules) = (
-                KeyId { hash: *hash, db: *db, key: key.as_bytes() },
-                self.meta.time_ms,
-                &self.settings.rules,
-            );
-            let record = self.databases[id.db].table.get(id.hash, id.key);
-            let value = regions.change_history(
-                Target::Live,
-                id,
-                rules,
-                || None,
-                |history, _| {
-                    // An expired record stays in the table until it is reclaimed, whatever the result is.
-                    if record.is_some_and(|record| is_past(record.expire_at_ms(), now_ms)) {
-                        history.expired_ms = now_ms;
-                    }
-                    history.catch_up(|| record.map(Stored::from), now_ms, rules)
-                },
-            );
-            self.put_from_region(id, value);
-        }
-    }
-
-    /// Sets or removes a key without recording an effect.
-    pub(super) fn put_from_region(&mut self, KeyId { hash, db, key }: KeyId<'_>, stored: Option<Stored>) {
-        self.end_lease(db, key);
-        self.unrecorded(|keyspace| match stored {
-            Some(Stored { mut value, expiry_ms }) => {
-                if let Value::Stream(stream) = &mut value {
-                    stream.clear_group_changes();
-                }
-                keyspace.databases[db].member_expiries.track(hash, &value);
-                keyspace.set(
-                    db,
-                    hash,
-                    key,
-                    value,
-                    if expiry_ms == 0 { Expiry::Clear } else { Expiry::At(expiry_ms) },
-                );
-            }
-            None => _ = keyspace.remove(db, hash, key),
-        });
     }
 
     /// Takes over the users, the functions and the fencing tokens of the applied changesets.
@@ -435,11 +426,18 @@ impl Keyspace {
 
     pub(super) fn refresh_regions(&mut self) {
         let Some(regions) = &mut self.observers.regions else { return };
+        let (old, discarded) = (regions.placement.clone(), std::mem::take(&mut regions.discarded));
         if regions.refresh() {
             self.timers.all_keys_changed();
+            // Timers and claims look at homed keys directly.
+            self.install_next(usize::MAX);
+            for capture in Capture::all(&self.meta)
+                .iter()
+                .filter(|capture| old.routes_sessions && !old.is_home(&capture.key))
+            {
+                self.mark_capture_gap(capture);
+            }
         }
-        for state in std::mem::take(&mut regions.discarded) {
-            self.discard_state(state);
-        }
+        discarded.into_iter().for_each(|state| self.discard_state(state));
     }
 }

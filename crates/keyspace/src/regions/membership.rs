@@ -2,20 +2,24 @@
 
 use quorate_data::error::CommandError;
 use quorate_data::small_bytes::SmallBytes;
+use quorate_data::types::queue::Job;
 use quorate_inject::{Bug, is_injected};
 use serde::{Deserialize, Serialize};
 
 use super::NO_GROUP;
+use crate::command::routing::resolve_any;
+use crate::state::change_capture::Capture;
 use crate::state::key::Key;
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::changeset::{Changeset, Header, parse_body};
 use crate::state::regions::conflicts::{Conflict, LostValue, Reason};
 use crate::state::regions::effect::{Effect, Origin};
+use crate::state::regions::note::NOTE_DB;
 use crate::state::regions::progress::Progress;
 use crate::state::regions::table::{
-    Member, REGIONS_MAX, RegionId, RegionSet, SLOTS, Table, TableId, slot_of,
+    Member, Placement, REGIONS_MAX, RegionId, RegionSet, SLOTS, Table, TableId, slot_of,
 };
-use crate::state::regions::{Phase, Regions};
+use crate::state::regions::{LAST_UNKNOWN, Phase, Regions};
 
 /// The most prefixes in the table, and the longest one.
 const PREFIXES_MAX: usize = 256;
@@ -73,7 +77,7 @@ impl Table {
     fn add(&mut self, NewRegion { name, cluster, addresses }: NewRegion) -> Result<RegionId, CommandError> {
         if self.id_of(&name).is_ok() {
             return Err(refusal(format_args!(
-                "there is already a region {name}: choose another name, or remove that region first"
+                "there is already a region {name}: choose another name, or first remove that region with QUORATE REGION TAKEOVER or REMOVE"
             )));
         }
         if self.members.len() >= REGIONS_MAX {
@@ -243,12 +247,17 @@ impl Keyspace {
             return Ok(member.id);
         }
         let (table, added) = progress.changed_table(regions.core.me, change)?;
-        if let Some(founded) = founded {
+        if let Some(mut founded) = founded {
+            founded.follows_merge_rules = self.level().follows_merge_rules;
             self.observers.regions = Some(Box::new(founded));
             self.meta.sessions.take_last_dropped();
         }
         if is_takeover && !is_injected(Bug::TakeoverReusesTokens) {
             self.skip_tokens_of_lost_region();
+        }
+        if is_takeover && self.level().follows_merge_rules {
+            // Clients retry void requests, which the replay of the lost writes must then skip.
+            self.meta.sessions.begin_fork(self.meta.last_token, true);
         }
         let regions = self.observers.regions.as_mut().ok_or(NO_GROUP)?;
         (regions.live.progress.table, regions.core.has_config_changed) = (table, true);
@@ -263,15 +272,14 @@ impl Keyspace {
         identity: (u64, RegionId),
         last: u64,
     ) -> Result<(), CommandError> {
-        self.regions().filter(|regions| (regions.group(), regions.me()) == identity).ok_or(NO_GROUP)?;
+        self.regions().filter(|regions| regions.identity() == identity).ok_or(NO_GROUP)?;
         self.close_changeset();
-        let regions = self
-            .observers
-            .regions
-            .as_mut()
-            .filter(|regions| matches!(regions.core.phase, Phase::Active))
-            .ok_or(NO_GROUP)?;
-        regions.core.phase = Phase::Removed { next_void: last + 1 };
+        self.install_next(usize::MAX);
+        let is_open = |regions: &&mut Box<Regions>| {
+            regions.exchanges() || regions.has_forked() && regions.follows_merge_rules
+        };
+        let regions = self.observers.regions.as_mut().filter(is_open).ok_or(NO_GROUP)?;
+        regions.core.phase = Phase::Removed { next_void: last.saturating_add(1) };
         regions.discarded.extend(regions.checkpoint.take().into_iter().chain(regions.rebuild.take()));
         regions.discarded.push(crate::state::regions::MergeState {
             keys: std::mem::take(&mut regions.live.keys),
@@ -279,6 +287,60 @@ impl Keyspace {
         });
         self.refresh_regions();
         Ok(())
+    }
+
+    /// Called in the first entry of a timeline. It may lack changesets that this region has sent or confirmed (R206).
+    pub(crate) fn end_membership_at_fork(&mut self) {
+        let member =
+            self.regions().filter(|regions| regions.exchanges() && !is_injected(Bug::ForkedRegionServes));
+        if let Some(identity) = member.map(|regions| regions.identity()) {
+            self.accept_removal(identity, LAST_UNKNOWN).expect("the region is active");
+        }
+    }
+
+    /// The jobs and captures that a change of the table would stop, each as a phrase. It looks at a limited number of jobs with CALL.
+    #[must_use]
+    pub fn stopped_by(&self, change: &Change) -> Vec<String> {
+        const JOBS_MAX: usize = 20_000;
+        let Some(regions) = self.regions() else { return Vec::new() };
+        let (old, progress) = (&regions.live.progress.table, &regions.live.progress);
+        let Ok((new, _)) = progress.changed_table(regions.me(), change.clone()) else { return Vec::new() };
+        let home = |table: &Table, key: &[u8]| {
+            let writers = table.rules.writers(key);
+            table.members.iter().map(|member| member.id).find(|id| writers == RegionSet::of([*id]))
+        };
+        let place =
+            |db: usize, key: &[u8]| format!("{} in database {db}", key[..key.len().min(100)].escape_ascii());
+        let mut stopped = Vec::new();
+        for capture in Capture::all(&self.meta).iter() {
+            let (before, after) = (home(old, &capture.key), home(&new, &capture.key));
+            if before.is_some() && (after.is_none() || after != before && !regions.follows_merge_rules) {
+                stopped.push(format!("the capture into {}", place(capture.db, &capture.key)));
+            }
+        }
+        let placements = [old, &new].map(|table| Placement { table: table.clone(), ..Placement::default() });
+        let mut budget = JOBS_MAX;
+        for (db, key) in self.timers.keys() {
+            let (Some(queue), Some(before)) = (self.queue(*db, key), home(old, key)) else { continue };
+            let Some(after) = home(&new, key) else {
+                stopped.push(format!("the queue {}", place(*db, key)));
+                continue;
+            };
+            let loses_keys = |job: &&Job| {
+                let words = self.job_args(&job.task.text);
+                let args = Vec::from_iter(words.iter().map(Vec::as_slice));
+                let scopes = resolve_any(&args)
+                    .map(|command| placements.each_ref().map(|it| it.scope(command, &args)));
+                scopes.is_some_and(|[old, new]| old.regions.contains(before) && !new.regions.contains(after))
+            };
+            let jobs = queue.jobs_from(0).take(budget).inspect(|_| budget -= 1);
+            if let Some(job) =
+                jobs.filter(|job| job.task.caller.is_some() && !job.is_finished()).find(loses_keys)
+            {
+                stopped.push(format!("the job {} of the queue {}", job.id().escape_ascii(), place(*db, key)));
+            }
+        }
+        stopped
     }
 
     /// Lists the effects of void changesets as conflicts (R160).
@@ -295,7 +357,7 @@ impl Keyspace {
             *next_void += 1;
             let Some(body) = live.buffers.complete(&changeset) else { continue };
             let origin = std::sync::Arc::new(Origin { region: core.me, ..Origin::default() });
-            for (db, key, time_ms, bytes) in parse_body(&body).1 {
+            for (db, key, time_ms, bytes) in parse_body(&body).1.filter(|(db, ..)| *db != NOTE_DB) {
                 let loser = Effect { origin: origin.clone(), time_ms, bytes: SmallBytes::new(bytes) };
                 conflicts.add(Conflict {
                     db,

@@ -8,21 +8,27 @@
 //! | `access` | in which region a command may run |
 //! | `record`, `translate` | deriving the effects of a command |
 //! | `exchange` | closing changesets, applying those of other regions, detaching and rebuilding |
+//! | `install` | giving keys their merged values |
+//! | `notes` | messages, ONCE results and captures |
 //! | `plan` | what the leader puts into the next exchange |
 //! | `membership` | changes of the region table; the end of a removed region |
 //! | `config` | the table, the users and the functions in a changeset |
 //! | `copy` | the first copy of a new region |
+//! | `void` | the writes of a removed region as commands |
 //! | `status` | what operators see |
 
 mod access;
 mod config;
 mod copy;
 mod exchange;
+mod install;
 mod membership;
+mod notes;
 mod plan;
 mod record;
 mod status;
 mod translate;
+mod void;
 
 use quorate_data::error::CommandError;
 use serde::{Deserialize, Serialize};
@@ -34,12 +40,13 @@ use crate::state::regions::changeset::{from_bytes, to_bytes};
 pub use crate::state::regions::changeset::{Changeset, ChangesetError, Vector};
 pub use crate::state::regions::conflicts::{LostValue, Reason};
 pub use crate::state::regions::table::{Destination, Placement, REGIONS_MAX, RegionId, Scope, TableId};
-pub use crate::state::regions::{Link, LinkState, Regions, Target};
+pub use crate::state::regions::{LAST_UNKNOWN, Link, LinkState, Regions, Target};
 pub use copy::RegionCopy;
 pub use exchange::Exchange;
 pub use membership::{Change, NewRegion};
 pub use plan::{Inbox, Inboxes, Plan};
 pub use status::{ConflictReport, RegionReport, Write};
+pub use void::VoidWrites;
 
 /// The name of the internal command. Its arguments are an encoded [`Request`], and the byte strings that the request describes.
 pub const COMMAND: &[u8] = b"\0region";
@@ -62,11 +69,11 @@ pub enum Request {
         /// The number of the chunk.
         chunk: u64,
     },
-    /// The other regions have removed this one.
+    /// The other regions have removed this one, or its history has forked.
     Removed {
         /// Its group and its ID. The request is ignored if it has joined again meanwhile.
         identity: (u64, RegionId),
-        /// Its last changeset that they have.
+        /// Its last changeset that they have, or [`LAST_UNKNOWN`].
         last: u64,
     },
     /// Lists the effects of the void changesets that follow.
@@ -95,8 +102,14 @@ impl Keyspace {
         self.observers.regions.as_mut().map(|regions| std::mem::take(&mut regions.outbox)).unwrap_or_default()
     }
 
+    /// Gives all keys their merged values. Outside of apply, call it only on a state that no log continues.
+    pub fn finish_merge(&mut self) {
+        self.change_separately(|keyspace| keyspace.install_next(usize::MAX));
+    }
+
     /// Ends the membership in a group of regions. Outside of apply, call it only on a state that will seed a new cluster (R154).
     pub fn forget_regions(&mut self) {
+        self.finish_merge();
         if let Some(regions) = self.observers.regions.take() {
             [regions.live]
                 .into_iter()

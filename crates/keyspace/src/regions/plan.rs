@@ -10,6 +10,8 @@ use crate::state::regions::{Phase, Regions, Target};
 
 /// An exchange carries about this many bytes of changesets for each state. That bounds the pause of clients.
 const BYTES_MAX: usize = 256 << 10;
+/// A rebuild costs more for each byte. From cluster version 8 on, it gets this much beyond twice the new writes.
+const REBUILD_BYTES: usize = 48 << 10;
 /// The memory of an effect in a history, as a multiple of its size in a changeset.
 const EXPANSION: u64 = 4;
 
@@ -36,6 +38,8 @@ pub struct Plan {
     pub has_work: bool,
     /// More changesets are ready than the exchange carries.
     pub is_behind: bool,
+    /// A rebuild is being installed, so the exchange is due at once.
+    pub is_installing: bool,
 }
 
 /// A merge state as it will be after the changesets that are chosen so far.
@@ -44,6 +48,7 @@ struct Forecast<'a> {
     inboxes: &'a Inboxes,
     progress: Progress,
     bytes: usize,
+    bytes_max: usize,
     /// The part of them that are effects.
     effect_bytes: usize,
 }
@@ -71,7 +76,7 @@ impl<'a> Forecast<'a> {
             else {
                 return;
             };
-            if self.bytes >= BYTES_MAX {
+            if self.bytes >= self.bytes_max {
                 return plan.is_behind = true;
             }
             self.bytes += next.bytes().len();
@@ -115,15 +120,16 @@ impl Regions {
             && !progress.is_next(header)
     }
 
-    /// Plans an exchange at `now_ms`. The caller completes [`Plan::exchange`].
+    /// Plans an exchange at `now_ms`. This region has closed about `written` bytes since the last one. The caller completes [`Plan::exchange`].
     #[must_use]
-    pub fn plan(&self, inboxes: &Inboxes, now_ms: u64) -> Plan {
+    pub fn plan(&self, inboxes: &Inboxes, now_ms: u64, written: usize) -> Plan {
         let (mut plan, me, mut required) = (Plan::default(), self.core.me, self.core.required.clone());
         let mut live = Forecast {
             target: Target::Live,
             inboxes,
             progress: self.live.progress.clone(),
             bytes: 0,
+            bytes_max: BYTES_MAX,
             effect_bytes: 0,
         };
         self.announce_required(&live, &mut required, &mut plan);
@@ -139,6 +145,11 @@ impl Regions {
                     inboxes,
                     progress: rebuild.progress.clone(),
                     bytes: 0,
+                    bytes_max: if self.follows_merge_rules {
+                        (REBUILD_BYTES + 2 * (live.bytes + written)).min(BYTES_MAX)
+                    } else {
+                        BYTES_MAX
+                    },
                     effect_bytes: 0,
                 };
                 // The rebuild has folded past that region, so it starts again (R190).
@@ -171,6 +182,7 @@ impl Regions {
                 });
             }
         }
+        plan.is_installing = self.installing.is_some();
         plan.has_work = plan.exchange.starts_rebuild
             || plan.changesets.iter().any(|changeset| !changeset.is_empty())
             || !self.core.open.is_empty()

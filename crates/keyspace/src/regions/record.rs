@@ -5,15 +5,17 @@ use smallvec::SmallVec;
 
 use super::translate::Cause;
 use crate::command::invoke::context::WriteCtx;
-use crate::command::{Command, Region};
+use crate::command::{Command, Flags, Merge};
 use crate::state::key::Key;
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::effect::Effect;
-use crate::state::regions::recorder::Touched;
+use crate::state::regions::recorder::{Element, Touched};
 use crate::state::regions::run::Stored;
+use crate::state::regions::table::{Placement, Scope};
 
 /// A changeset closes early at this size, which bounds the pause in the regions that apply it.
-const OPEN_BYTES_MAX: usize = 256 << 10;
+const OPEN_BYTES_MAX: usize = 32 << 10;
+const OPEN_BYTES_MAX_BELOW_8: usize = 256 << 10;
 
 impl WriteCtx<'_> {
     /// Calls the handler of a command, and records its effects.
@@ -23,12 +25,13 @@ impl WriteCtx<'_> {
         call: impl FnOnce(&mut Self) -> Result<(), CommandError>,
     ) -> Result<(), CommandError> {
         self.keyspace.record_changes();
-        let effects = &command.effects;
-        let translation = Region::for_arguments(effects, self.args);
-        if let Some(regions) = &mut self.keyspace.observers.regions {
-            regions.recorder.ignores_old_values = translation.follows_from_arguments();
-        }
-        let mut cause = Cause { effects, translation, db: self.db(), args: self.args, random: self.random() };
+        let (db, random) = (self.db(), self.random());
+        let Some(regions) = &mut self.keyspace.observers.regions else { return call(self) };
+        let element = &mut regions.recorder.element;
+        let has_read = regions.follows_merge_rules.then_some(element.has_read);
+        element.has_read |= command.effects.merge == Merge::Conditional && !command.keys.is_empty();
+        let mut cause = Cause::new(&command.effects, db, self.args, random, has_read);
+        regions.recorder.ignores_old_values = cause.translation.follows_from_arguments();
         let result = call(self);
         if result.is_ok() {
             self.keyspace.touch_unchanged(&cause);
@@ -39,14 +42,55 @@ impl WriteCtx<'_> {
 }
 
 impl Keyspace {
+    /// What is known of the running element of the batch, at cluster version 8.
+    fn running_element(&mut self) -> Option<(&mut Element, &Placement)> {
+        let number = self.events.element();
+        let regions = self.observers.regions.as_deref_mut().filter(|regions| regions.follows_merge_rules)?;
+        let element = &mut regions.recorder.element;
+        if element.number != number {
+            *element = Element { number, ..Element::default() };
+        }
+        Some((element, &regions.placement))
+    }
+
+    /// Called before each command of an entry, a transaction or a script.
+    #[inline(never)]
+    pub(crate) fn begin_command_in_region(&mut self, command: &'static Command, args: &[&[u8]]) {
+        let Some((element, placement)) = self.running_element() else { return };
+        element.has_read |= command.flags.contains(Flags::READONLY);
+        element.is_forwardable |=
+            command.is_script() && placement.is_forwardable(placement.scope(command, args));
+        self.install_keys_of(command, args);
+    }
+
+    /// Called before a transaction with this scope checks its watched keys.
+    pub(super) fn begin_transaction_in_region(&mut self, scope: Scope, watched: &[&[u8]]) {
+        let Some((element, placement)) = self.running_element() else { return };
+        (element.has_read, element.is_forwardable) = (!watched.is_empty(), placement.is_forwardable(scope));
+        self.install_keys(watched.iter().copied());
+    }
+
     /// Records the changes that were made outside of commands, such as those of timers.
     #[inline]
     pub(crate) fn record_changes(&mut self) {
         let has_any = |regions: &super::Regions| {
-            !regions.recorder.touched.is_empty() || !regions.recorder.staged.is_empty()
+            let recorder = &regions.recorder;
+            !recorder.touched.is_empty() || !recorder.staged.is_empty() || !recorder.notes.is_empty()
         };
         if self.regions().is_some_and(has_any) {
             self.record_effects(&mut Cause::none());
+        }
+    }
+
+    /// Called at the start of each entry, which may have raised the cluster version.
+    pub(crate) fn begin_entry_in_region(&mut self) {
+        let follows_merge_rules = self.level().follows_merge_rules;
+        let Some(regions) = &mut self.observers.regions else { return };
+        // A caller that stores changesets has taken those of the last entry.
+        regions.outbox.clear();
+        if std::mem::replace(&mut regions.follows_merge_rules, follows_merge_rules) != follows_merge_rules {
+            self.refresh_regions();
+            self.send_own_captures();
         }
     }
 
@@ -56,8 +100,11 @@ impl Keyspace {
         let Some(regions) = &mut self.observers.regions else { return };
         regions.core.forgotten_session =
             regions.core.forgotten_session.max(self.meta.sessions.take_last_dropped());
+        (regions.recorder.element, regions.recorder.installed) = Default::default();
         regions.count_bases(&self.databases, entry_bytes);
-        if regions.core.open.len() >= OPEN_BYTES_MAX {
+        if regions.core.open.len()
+            >= if regions.follows_merge_rules { OPEN_BYTES_MAX } else { OPEN_BYTES_MAX_BELOW_8 }
+        {
             self.close_changeset();
         }
     }
@@ -117,6 +164,8 @@ impl Keyspace {
         if self.observers.undo.is_some() {
             return;
         }
+        recorder.installed.clear();
+        recorder.notes.drain(..).for_each(|note| note.put(&mut regions.core.open));
         let mut staged = std::mem::take(&mut recorder.staged);
         for (mut key, effects) in staged.drain(..) {
             let old =

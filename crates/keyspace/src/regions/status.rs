@@ -1,6 +1,7 @@
 //! What operators and the node see of the region state.
 
 use quorate_data::error::CommandError;
+use quorate_inject::{Bug, is_injected};
 
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::changeset::number_in;
@@ -8,7 +9,7 @@ use crate::state::regions::conflicts::{LostValue, Reason};
 use crate::state::regions::effect::Effect;
 use crate::state::regions::progress::Presence;
 use crate::state::regions::table::{RegionId, RegionSet};
-use crate::state::regions::{Link, Phase, Regions};
+use crate::state::regions::{Link, LinkState, Phase, Regions};
 
 /// A member, or a removed region whose last changesets are not agreed on yet.
 #[derive(Clone, Debug)]
@@ -78,6 +79,17 @@ impl Regions {
     #[must_use]
     pub fn group(&self) -> u64 {
         self.core.group
+    }
+
+    /// Identifies this membership: the group, and this region.
+    #[must_use]
+    pub fn identity(&self) -> (u64, RegionId) {
+        (self.core.group, self.core.me)
+    }
+
+    /// [`Self::received_of`] each member.
+    pub fn positions(&self) -> impl Iterator<Item = (RegionId, (u64, u64))> {
+        self.live.progress.table.members.iter().map(|member| (member.id, self.received_of(member.id)))
     }
 
     /// The regions, in the order in which they have joined.
@@ -175,10 +187,76 @@ impl Regions {
         matches!(self.core.phase, Phase::Active)
     }
 
+    /// Whether this region knows that it is no member any more.
+    #[must_use]
+    pub fn is_removed(&self) -> bool {
+        matches!(self.core.phase, Phase::Removed { .. })
+    }
+
+    /// Whether this region has ended its membership by itself, and does not know yet which of its changesets the others have.
+    #[must_use]
+    pub fn has_forked(&self) -> bool {
+        matches!(self.core.phase, Phase::Removed { next_void: u64::MAX })
+    }
+
     /// Whether a rebuild is in progress.
     #[must_use]
     pub fn is_rebuilding(&self) -> bool {
-        self.rebuild.is_some()
+        self.rebuild.is_some() || self.is_installing()
+    }
+
+    /// Whether a finished rebuild has keys that only commands which name them see with their merged values.
+    #[must_use]
+    pub fn is_installing(&self) -> bool {
+        self.installing.is_some()
+    }
+
+    /// Whether the leader cannot ask some member, or has not merged its writes.
+    #[must_use]
+    pub fn is_partitioned(&self) -> bool {
+        let is_cut = |(region, link): (&RegionId, &Link)| {
+            matches!(link.state, LinkState::Down | LinkState::Relayed | LinkState::Diverged)
+                && self.is_member(*region)
+                && self.applied_of(*region) > 0
+        };
+        (self.checkpoint.is_some() || self.core.links.iter().any(is_cut))
+            && !is_injected(Bug::EvictsWithoutAsking)
+    }
+
+    /// Whether the table has a region.
+    #[must_use]
+    pub fn is_member(&self, region: RegionId) -> bool {
+        self.live.progress.table.member(region).is_some()
+    }
+
+    /// Whether a region was a member, and is none now.
+    #[must_use]
+    pub fn was_removed(&self, region: RegionId) -> bool {
+        self.live.progress.peers.contains_key(&region) && !self.is_member(region)
+    }
+
+    /// The regions that were removed in the last 30 days and whose names no member has, each with its last addresses.
+    #[must_use]
+    pub fn former_members(&self) -> Vec<(RegionId, String, Vec<String>)> {
+        let progress = &self.live.progress;
+        let all = progress.peers.iter().filter(|(_, peer)| {
+            peer.last.closed_ms + 30 * 86_400_000 > progress.point_ms
+                && progress.table.members.iter().all(|member| member.name != peer.name)
+        });
+        all.map(|(region, peer)| (*region, peer.name.clone(), peer.last.addresses.clone())).collect()
+    }
+
+    /// The number and the checksum of the last changeset or part of a region that the live state has.
+    #[must_use]
+    pub fn received_of(&self, region: RegionId) -> (u64, u64) {
+        self.live.progress.peers.get(&region).map_or((0, 0), |peer| peer.received)
+    }
+
+    /// The last changeset of `region` that `member` is known to have applied.
+    #[must_use]
+    pub fn seen_by(&self, member: RegionId, region: RegionId) -> u64 {
+        let last = self.live.progress.peers.get(&member).map(|peer| &peer.last);
+        last.map_or(0, |last| if member == region { last.number } else { number_in(&last.seen, region) })
     }
 
     /// The number of keys that are not at rest, including those in a checkpoint.

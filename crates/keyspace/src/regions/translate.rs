@@ -15,11 +15,11 @@ use quorate_inject::{Bug, is_injected};
 use smallvec::SmallVec;
 
 use crate::command::types::bitmaps::field::written_bits;
-use crate::command::{Change, Effects, Region, score_options};
+use crate::command::{Change, Effects, Merge, Region, Repeat, score_options};
 use crate::psync::translate::removed_range;
 use crate::state::contents::put_whole;
 use crate::state::keyspace::is_past;
-use crate::state::regions::effect::{Op, encode};
+use crate::state::regions::effect::{CONDITIONAL, Op, encode};
 use crate::state::regions::recorder::Touched;
 use crate::state::table::Record;
 
@@ -27,11 +27,24 @@ fn is(word: &[u8], name: &str) -> bool {
     word.eq_ignore_ascii_case(name.as_bytes())
 }
 
+/// The options with which a write depends on the old value.
+const CONDITIONS: [&[u8]; 12] =
+    [b"NX", b"XX", b"GT", b"LT", b"GET", b"FNX", b"FXX", b"IFEQ", b"IFNE", b"IFDEQ", b"IFDNE", b"IFTOKEN"];
+
+/// The start and the stop of an LTRIM that only limits the length of a list.
+fn is_cap(args: &[&[u8]]) -> bool {
+    matches!([args[2], args[3]].map(parse_i64), [Some(0), Some(0..)] | [Some(..0), Some(-1)])
+}
+
 impl Region {
-    /// That of a command with these arguments.
-    pub(crate) fn for_arguments(effects: &Effects, args: &[&[u8]]) -> Self {
+    /// That of a command at cluster version 7.
+    pub(crate) fn released(effects: &Effects, args: &[&[u8]]) -> Self {
         if effects.change != Change::SetScores {
-            return effects.region;
+            return if matches!(effects.region, Self::Counted(_) | Self::Positions) {
+                Self::Members
+            } else {
+                effects.region
+            };
         }
         let options = score_options(args);
         match options.iter().find(|option| !is(option, "ch")) {
@@ -40,6 +53,44 @@ impl Region {
                 Self::Increments(Op::ZIncrBy, args.len() - 1, args.len() - 2)
             }
             _ => effects.region,
+        }
+    }
+
+    /// That of a command with these arguments, and whether its effects are conditional. `has_read`: it follows a read in its script or
+    /// transaction.
+    fn current(effects: &Effects, args: &[&[u8]], has_read: bool) -> (Self, bool) {
+        let is_conditional = match effects.merge {
+            Merge::Conditional => true,
+            Merge::Overwrites if effects.region == Self::Ranks => false,
+            Merge::Overwrites => {
+                has_read || effects.option_at(args, |word| CONDITIONS.contains(&word)).is_some()
+            }
+            _ => effects.change == Change::Trim && (has_read || !is_cap(args)),
+        };
+        // ZADD and GEOADD have their options before their members.
+        let has = |name| score_options(args).iter().any(|option| is(option, name));
+        match Self::released(effects, args) {
+            Self::Members if effects.change == Change::SetScores && !has("nx") && !has("xx") => {
+                (Self::Extreme(if has("gt") { Op::ZMax } else { Op::ZMin }), false)
+            }
+            Self::Members if effects.change == Change::SetScores => (Self::Members, true),
+            Self::Members if effects.region == Self::Positions => match has("nx") || has("xx") {
+                true => (Self::Members, true),
+                false => (Self::Writes(score_options(args).len() + 4, 3), is_conditional),
+            },
+            Self::Members if let (Self::Counted(step), false) = (effects.region, is_conditional) => {
+                let keyword = args.iter().skip(2).position(|word| is(word, "fields") || is(word, "members"));
+                let counted = keyword.and_then(|at| Some((at + 4, parse_i64(args.get(at + 3)?)?)));
+                // Options may follow the members.
+                let last = counted
+                    .filter(|(first, count)| args.len() - first == step.saturating_mul(*count as usize));
+                (last.map_or(Self::Members, |(first, _)| Self::Writes(first, step)), false)
+            }
+            // Only the members that it has found may count as taken.
+            Self::Writes(..) if is_conditional && matches!(effects.change, Change::RemoveMembers(_)) => {
+                (Self::Members, true)
+            }
+            translation => (translation, is_conditional),
         }
     }
 
@@ -61,6 +112,9 @@ impl Region {
 pub(super) struct Cause<'a> {
     pub(super) effects: &'static Effects,
     pub(super) translation: Region,
+    /// See [`CONDITIONAL`].
+    is_conditional: bool,
+    follows_merge_rules: bool,
     pub(super) db: usize,
     pub(super) args: &'a [&'a [u8]],
     pub(super) random: Random,
@@ -73,18 +127,43 @@ struct KeyEffects<'a> {
     rules: &'a EncodingRules,
     /// The key's expiry time after the command.
     expiry_ms: u64,
+    is_conditional: bool,
+    /// The operation that writes a member, if that is not the usual one.
+    member_op: Option<Op>,
 }
 
 impl<'a> Cause<'a> {
+    /// `has_read` is `None` below cluster version 8.
+    pub(super) fn new(
+        effects: &'static Effects,
+        db: usize,
+        args: &'a [&'a [u8]],
+        random: Random,
+        has_read: Option<bool>,
+    ) -> Self {
+        let (translation, is_conditional) = match has_read {
+            Some(has_read) => Region::current(effects, args, has_read),
+            None => (Region::released(effects, args), false),
+        };
+        Self {
+            effects,
+            translation,
+            is_conditional,
+            follows_merge_rules: has_read.is_some(),
+            db,
+            args,
+            random,
+        }
+    }
+
+    /// Whether it is an LTRIM that other regions run on their own length.
+    fn is_cap(&self) -> bool {
+        self.effects.change == Change::Trim && self.follows_merge_rules && !self.is_conditional
+    }
+
     /// The cause of changes outside of commands.
     pub(super) fn none() -> Self {
-        Self {
-            effects: &Effects::VALUE,
-            translation: Region::Other,
-            db: 0,
-            args: &[],
-            random: Random::new(0),
-        }
+        Self::new(&Effects::VALUE, 0, &[], Random::new(0), None)
     }
 
     /// The keys that the command writes whatever they hold.
@@ -92,6 +171,7 @@ impl<'a> Cause<'a> {
         match self.translation {
             _ if is_injected(Bug::UnchangedWriteNotSent) => &[],
             Region::Writes(..) | Region::Bits | Region::Verbatim(Op::PfAdd) => &self.args[1..2],
+            Region::List if self.is_cap() => &self.args[1..2],
             Region::Delete => &self.args[1..],
             _ => &[],
         }
@@ -126,7 +206,11 @@ impl<'a> Cause<'a> {
     ) {
         let old_expiry_ms = key.expiry_ms.filter(|ms| !is_past(*ms, time_ms));
         let new = new.filter(|record| !is_past(record.expire_at_ms(), time_ms));
-        let out = &mut KeyEffects { list, scratch, rules, expiry_ms: new.map_or(0, Record::expire_at_ms) };
+        let expiry_ms = new.map_or(0, Record::expire_at_ms);
+        // A deletion that has found nothing has taken nothing.
+        let is_conditional = self.is_conditional && is_shared && (new.is_some() || old_expiry_ms.is_some());
+        let member_op = if let Region::Extreme(op) = self.translation { Some(op) } else { None };
+        let out = &mut KeyEffects { list, scratch, rules, expiry_ms, is_conditional, member_op };
         let (old, new, args) = (
             key.value.as_ref().filter(|_| old_expiry_ms.is_some()),
             new.map(|record| &record.value),
@@ -146,14 +230,20 @@ impl<'a> Cause<'a> {
             (Region::Writes(first, step), _, new) => {
                 args[first..].iter().step_by(step).all(|member| match self.effects.change {
                     Change::RemoveMembers(op) => out.put(op, &[member]),
-                    _ => new.is_some_and(|new| out.member(new, member)),
+                    _ if new.is_some_and(|new| out.member(new, member)) => true,
+                    // Its expiry time has passed.
+                    _ => {
+                        let removal =
+                            if self.effects.region == Region::Counted(1) { Op::SRem } else { Op::HDel };
+                        matches!(self.effects.region, Region::Counted(_)) && out.put(removal, &[member])
+                    }
                 })
             }
             (Region::Increments(op, member, by), _, Some(new)) => out.put(
                 op,
                 &[args[member], args[by], text(new.expiry_of(args[member]).unwrap_or(0)).as_bytes()],
             ),
-            (Region::Members, old, new) => out.members(args.iter().copied(), old, new),
+            (Region::Members | Region::Extreme(_), old, new) => out.members(args.iter().copied(), old, new),
             (Region::Ranks, old, new) => out.members(moved.iter().map(Vec::as_slice), old, new),
             (Region::Pick, Some(Value::Set(set)), Some(new)) => {
                 let positions =
@@ -191,7 +281,9 @@ impl<'a> Cause<'a> {
             match new {
                 Some(value) => put_whole(&mut whole, value),
                 None => {
-                    out.put(Op::Del, &[]);
+                    let is_eviction = self.follows_merge_rules && self.effects.lost == Repeat::Eviction;
+                    out.is_conditional &= !is_eviction;
+                    out.put(if is_eviction { Op::Evict } else { Op::Del }, &[]);
                     return;
                 }
             }
@@ -211,13 +303,27 @@ impl<'a> Cause<'a> {
             };
             elements.is_empty() || out.put(if end == End::Front { at_front } else { at_back }, &elements)
         };
-        let (pops, trims) = ([Op::LPop, Op::RPop], [Op::LTrim, Op::RTrim]);
+        let (pops, trims) = match self.follows_merge_rules {
+            true => ([Op::PopFront, Op::PopBack], [Op::TrimFront, Op::TrimBack]),
+            false => ([Op::LPop, Op::RPop], [Op::LTrim, Op::RTrim]),
+        };
         match self.effects.change {
-            Change::SetElement if is_shared => false,
+            Change::SetElement if is_shared && !self.follows_merge_rules => false,
             Change::SetElement => {
                 let index = parse_i64(args[2]).unwrap_or(0).rem_euclid(new.len().max(1) as i64);
-                out.put(Op::LSet, &[text(index).as_bytes(), args[3]])
+                let (replaced, index, len) = (old.get(index as usize), text(index), text(old.len()));
+                match replaced.filter(|_| is_shared) {
+                    Some(replaced) => {
+                        out.put(Op::LReplace, &[index.as_bytes(), args[3], replaced, len.as_bytes()])
+                    }
+                    None => out.put(Op::LSet, &[index.as_bytes(), args[3]]),
+                }
             }
+            Change::RemoveElements if self.follows_merge_rules => {
+                let count = if args[2].starts_with(b"-") { -(gone as i64) } else { gone as i64 };
+                gone == 0 || out.put(Op::LRem, &[text(count).as_bytes(), args[3]])
+            }
+            Change::Trim if self.is_cap() => out.put(Op::Cap, &args[2..]),
             Change::RemoveElements => {
                 out.put(trims[usize::from(args[2].starts_with(b"-"))], &vec![args[3]; gone])
             }
@@ -279,7 +385,8 @@ fn member_ops(value: &Value) -> Option<[Op; 2]> {
 /// Each method returns false if it cannot describe the change.
 impl KeyEffects<'_> {
     fn put(&mut self, op: Op, args: &[&[u8]]) -> bool {
-        self.list.push(encode(self.scratch, op, self.expiry_ms, args));
+        let code = op as u8 | if self.is_conditional { CONDITIONAL } else { 0 };
+        self.list.push(encode(self.scratch, code, self.expiry_ms, args));
         true
     }
 
@@ -287,7 +394,7 @@ impl KeyEffects<'_> {
     fn member(&mut self, value: &Value, member: &[u8]) -> bool {
         let state = state_of(Some(value), member, self.rules).zip(member_ops(value));
         state.is_some_and(|((content, expiry_ms), [op, _])| {
-            self.put(op, &[member, &content, text(expiry_ms).as_bytes()])
+            self.put(self.member_op.unwrap_or(op), &[member, &content, text(expiry_ms).as_bytes()])
         })
     }
 

@@ -280,7 +280,9 @@ impl Restore {
                 if records != self.records || checksum != self.checksum.digest() || !body.is_empty() {
                     return Err(RestoreError::Damaged);
                 }
-                keyspace.observers.regions = self.regions.take().map(|reader| reader.finish()).transpose()?;
+                let level = keyspace.level();
+                keyspace.observers.regions =
+                    self.regions.take().map(|reader| reader.finish(level)).transpose()?;
                 keyspace.suspend_locked_expiries();
                 keyspace.update_timers();
                 self.ended = true;

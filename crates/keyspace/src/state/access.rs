@@ -84,13 +84,20 @@ impl AccessTracker {
         }
     }
 
+    /// Minutes since the last access, under an LFU policy.
+    pub(crate) fn idle_minutes(&self, access_bits: u32) -> u64 {
+        let then = if access_bits == 0 {
+            self.started_s.unwrap_or(self.now_s) / 60
+        } else {
+            u64::from(access_bits >> 8)
+        };
+        (self.now_s / 60).wrapping_sub(then) % MINUTES
+    }
+
     /// The LFU counter after decay.
     pub(crate) fn frequency(&self, settings: &Settings, access_bits: u32) -> u8 {
-        let (then, counter) = match access_bits {
-            0 => (self.started_s.unwrap_or(self.now_s) / 60, LFU_INIT_VAL),
-            access_bits => (u64::from(access_bits >> 8), access_bits as u8),
-        };
-        let minutes = (self.now_s / 60).wrapping_sub(then) % MINUTES;
+        let (minutes, counter) =
+            (self.idle_minutes(access_bits), if access_bits == 0 { LFU_INIT_VAL } else { access_bits as u8 });
         let periods = minutes.checked_div(settings.lfu_decay_minutes).unwrap_or(0);
         counter.saturating_sub(u8::try_from(periods).unwrap_or(u8::MAX))
     }

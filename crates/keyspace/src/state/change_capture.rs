@@ -85,7 +85,7 @@ pub(crate) struct PendingChange {
 }
 
 impl Capture {
-    fn name(db: usize, key: &[u8]) -> String {
+    pub(crate) fn name(db: usize, key: &[u8]) -> String {
         format!("{PREFIX}{db}.{}", key.escape_ascii())
     }
 
@@ -216,12 +216,17 @@ impl Keyspace {
     pub(crate) fn start_capture(&mut self, capture: &Capture) {
         if !self.events.cdc.captures.contains(capture) {
             self.set_metadata(&Capture::name(capture.db, &capture.key), Some(&capture.encode()));
+            self.send_capture(capture.db, &capture.key);
         }
     }
 
     /// Ends the capture into a key. Returns false if there was none.
     pub(crate) fn end_capture(&mut self, db: usize, key: &[u8]) -> bool {
-        self.set_metadata(&Capture::name(db, key), None)
+        let existed = self.set_metadata(&Capture::name(db, key), None);
+        if existed {
+            self.send_capture(db, key);
+        }
+        existed
     }
 
     /// Propagates the current capture into a key to all shards.
@@ -364,7 +369,7 @@ impl Keyspace {
     }
 
     /// Marks a gap at the end of a capture's stream, for its subscribers.
-    fn mark_capture_gap(&mut self, capture: &Capture) {
+    pub(crate) fn mark_capture_gap(&mut self, capture: &Capture) {
         if self.stream_of_capture(capture).is_some_and(Stream::would_note_gap)
             && self.is_home_of(&capture.key)
             && let Some(stream) = self.modify_groups(capture.db, self.hash(&capture.key), &capture.key, true)
@@ -387,6 +392,10 @@ impl Keyspace {
 
     fn flush_capture(&mut self, capture: &Capture, pending: &[PendingChange]) {
         let (db, key, is_workspace) = (capture.db, &*capture.key, self.access_set.is_some());
+        // The stream may arrive later than the setting, and its home ends the capture.
+        if self.level().follows_merge_rules && !self.is_home_of(key) {
+            return;
+        }
         if !is_workspace && capture.into != CaptureTarget::Queue {
             if self.stream_of_capture(capture).is_none() {
                 self.end_capture(db, key);

@@ -56,6 +56,14 @@ impl Keyspace {
         std::mem::take(&mut self.changed)
     }
 
+    /// Makes changes with a version of their own, whatever becomes of the running command.
+    pub(crate) fn change_separately(&mut self, change: impl FnOnce(&mut Self)) {
+        let has_changed = std::mem::take(&mut self.changed);
+        change(self);
+        self.end_command();
+        self.changed = has_changed;
+    }
+
     /// The hash of the effects since the last call.
     pub(crate) fn take_effects(&mut self) -> u64 {
         std::mem::take(&mut self.effects)

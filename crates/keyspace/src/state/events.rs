@@ -239,6 +239,10 @@ impl EventBuffer {
         self.element = element;
     }
 
+    pub(crate) fn element(&self) -> Option<usize> {
+        self.element
+    }
+
     pub(crate) fn message(&mut self, channel: &[u8], message: &[u8], sharded: bool) {
         if self.interest.messages && self.has_room(channel.len() + message.len()) {
             self.buffered.push(KeyspaceEvent::Message {

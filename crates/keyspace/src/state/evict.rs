@@ -10,8 +10,10 @@ use quorate_data::random::Random;
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
+use super::access::LFU_INIT_VAL;
 use super::events::NotifyFlags;
 use crate::state::keyspace::Keyspace;
+use crate::state::regions::Regions;
 use crate::state::table::Record;
 
 /// The order in which keys are evicted.
@@ -143,8 +145,11 @@ impl VictimSelector {
             return None;
         }
         let victim = match order {
-            EvictionOrder::Ttl => self.first_to_expire(keyspace),
-            EvictionOrder::Random => self.random_victim(keyspace, volatile),
+            // Few keys are evictable in a partition, so the search in expiry order would be long.
+            EvictionOrder::Ttl if !keyspace.regions().is_some_and(Regions::is_partitioned) => {
+                self.first_to_expire(keyspace)
+            }
+            EvictionOrder::Ttl | EvictionOrder::Random => self.random_victim(keyspace, volatile),
             EvictionOrder::Lru | EvictionOrder::Lfu => self.least_used(keyspace, volatile, samples.max(1)),
         }?;
         self.chosen.insert((victim.db, victim.key.clone()));
@@ -177,7 +182,7 @@ impl VictimSelector {
             let has_it = |record: &&Record| {
                 record.expire_at_ms() == expiry.0
                     && is_evictable(record)
-                    && keyspace.writes_key(record.key.as_bytes())
+                    && keyspace.may_evict(db, record.key.as_bytes())
             };
             let of_it = database.same_hash(expiry.1).filter(has_it);
             let record = of_it.into_iter().find(|record| !self.is_chosen(db, record.key.as_bytes()));
@@ -214,7 +219,9 @@ impl VictimSelector {
                 let record = keyspace.record(victim.db, &victim.key);
                 let is_meant = record
                     .is_some_and(|record| is_evictable(&record) && (!volatile || record.expire_at_ms() != 0));
-                let is_meant = is_meant && !keyspace.txn_locks.is_locked(&victim.key);
+                let is_meant = is_meant
+                    && !keyspace.txn_locks.is_locked(&victim.key)
+                    && keyspace.may_evict(victim.db, &victim.key);
                 if is_meant && !self.is_chosen(victim.db, &victim.key) {
                     return Some(victim);
                 }
@@ -266,7 +273,7 @@ fn sample<'a>(
         is_evictable(record)
             && !super::deferred_effects::is_replay_state(record.key.as_bytes())
             && !keyspace.txn_locks.is_locked(record.key.as_bytes())
-            && keyspace.writes_key(record.key.as_bytes())
+            && keyspace.may_evict(db, record.key.as_bytes())
     };
     let database = &keyspace.databases[db];
     let place = random.next_u64();
@@ -353,6 +360,37 @@ impl Keyspace {
             self.events.event(NotifyFlags::EVICTED, "evicted", db, key);
         }
         is_gone
+    }
+
+    /// Whether the eviction of a shared key depends on its use in the other regions (R172).
+    #[must_use]
+    pub fn asks_before_evicting(&self) -> bool {
+        self.policy().tracks_access()
+            && self.regions().is_some_and(|regions| !regions.is_partitioned())
+            && !is_injected(Bug::EvictsWithoutAsking)
+    }
+
+    /// How little this node uses a key, for a region with an LRU or an LFU policy: the higher, the less.
+    #[must_use]
+    pub fn score_for_region(&self, db: usize, key: &[u8], is_lfu: bool) -> u64 {
+        let Some(record) = self.record(db, key) else { return u32::MAX.into() };
+        let bits = record.stamp.access_bits();
+        match (is_lfu, self.settings.policy.is_lfu()) {
+            (false, true) => self.access.idle_minutes(bits) * 60,
+            (true, false) if self.access.idle_s(bits) < 60 => u64::from(u8::MAX - LFU_INIT_VAL - 1),
+            (true, false) => u8::MAX.into(),
+            _ => self.eviction_score(record),
+        }
+    }
+
+    /// Takes over the score of a key from another region, if that region uses the key more. Returns whether it does.
+    pub fn adopt_score(&self, db: usize, key: &[u8], score: u64) -> bool {
+        let record = self.record(db, key).filter(|record| score < self.eviction_score(record));
+        let bits = match self.settings.policy.is_lfu() {
+            true => self.access.with_minute(u8::MAX - score.min(u8::MAX.into()) as u8),
+            false => self.access.bits_for_idle(score),
+        };
+        record.inspect(|record| record.stamp.set_access_bits(bits)).is_some()
     }
 
     /// The key with the highest score is evicted first.

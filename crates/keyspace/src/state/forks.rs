@@ -24,6 +24,12 @@ pub fn fork_term_at(time_ms: u64) -> u64 {
     (time_ms.saturating_sub(EPOCH_MS) / 1000).min(u32::MAX.into()) * FORK_TERMS
 }
 
+/// The Unix time at which the second of a fork with this term begins.
+#[must_use]
+pub fn fork_time_of(term: u64) -> u64 {
+    EPOCH_MS + term / FORK_TERMS * 1000
+}
+
 /// The least token of a term. It grows twice as fast with the time of the fork as any timeline issues tokens.
 fn first_token_of(term: u64) -> u64 {
     EPOCH_MS * 1000 + TAKEOVER_TOKENS + term / 2
@@ -64,6 +70,7 @@ impl Keyspace {
         }
         if level.forks_by_timeline {
             self.meta.sessions.begin_fork(self.meta.last_token, true);
+            self.end_membership_at_fork();
         }
         let (time_ms, first) = (self.meta.time_ms, first_token_of(term));
         let last = self.meta.last_token.max(time_ms * 1000);

@@ -14,7 +14,7 @@ use quorate_memory::{Count, Reclaimer, unshared_size};
 
 use super::keyspace::Keyspace;
 use super::regions::MergeState;
-use super::regions::history::Bucket;
+use super::regions::history::{Bucket, HISTORY_BYTES, KeyHistory};
 use super::retention::measure::{TableSize, at_least_estimate, record_bytes};
 use super::table::Table;
 
@@ -92,9 +92,13 @@ impl FreeQueue {
             Some(Garbage::Histories(buckets)) => {
                 freed.work = usize::from(!buckets.is_empty());
                 let bucket = buckets.pop().flatten().and_then(Arc::into_inner).unwrap_or_default();
-                for history in bucket.into_iter().filter_map(|(_, history)| Arc::into_inner(history)) {
-                    freed += Count { bytes: history.metadata_bytes(), work: 1 };
-                    freed += self.nodes.push(history.base.map(|base| base.value));
+                // A history that another state shares was counted too, and releasing it takes time.
+                for history in bucket.into_iter().map(|(_, history)| Arc::into_inner(history)) {
+                    freed += Count {
+                        bytes: history.as_ref().map_or(HISTORY_BYTES, KeyHistory::metadata_bytes),
+                        work: 1,
+                    };
+                    freed += self.nodes.push(history.and_then(|history| history.base).map(|base| base.value));
                 }
             }
         }

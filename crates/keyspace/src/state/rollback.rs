@@ -188,7 +188,7 @@ impl Keyspace {
             journal.undo();
         }
         if let Some(regions) = &mut self.observers.regions {
-            regions.recorder = Default::default();
+            regions.rollback(&self.settings.rules);
         }
         self.blocked.rollback_to(undo.work);
         self.timers.take_changed();

@@ -54,6 +54,8 @@ pub struct Settings {
     pub(crate) scripts_may_debug: bool,
     /// [`RECLAIMS_LAZILY`]
     pub(crate) reclaims_lazily: bool,
+    /// `region-pubsub` is `global`.
+    pub(crate) has_global_channels: bool,
     /// The number of this shard, from 0.
     pub(crate) shard: u64,
     /// [`ARRIVED`]
@@ -113,6 +115,7 @@ impl Settings {
                 .unwrap_or(0),
             scripts_may_debug: meta.metadata.contains_key(SCRIPTS_MAY_DEBUG),
             reclaims_lazily: meta.metadata.contains_key(RECLAIMS_LAZILY),
+            has_global_channels: text("region-pubsub") == b"global",
             shard: number(SHARD),
             arrived_version: number(ARRIVED),
             is_metadata_only: meta.metadata.contains_key(super::metadata_only::METADATA_ONLY),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_keyspace::batch::BatchBuilder;
+use quorate_keyspace::batch::{BatchBuilder, SEMANTICS};
 use quorate_keyspace::regions::{
     COMMAND, Change, Changeset, Inbox, Inboxes, NewRegion, RegionCopy, RegionId, Regions, Request,
 };
@@ -31,6 +31,7 @@ pub(crate) struct Group {
     pub(crate) regions: Vec<Region>,
     pub(crate) now_ms: u64,
     pub(crate) history_bytes_max: u64,
+    level: u16,
     cut: BTreeSet<(usize, usize)>,
 }
 
@@ -44,8 +45,17 @@ fn new_region(r: usize) -> NewRegion {
 
 impl Group {
     pub(crate) fn new(count: usize) -> Self {
-        let mut group =
-            Self { regions: Vec::new(), now_ms: START_MS, history_bytes_max: 1 << 30, cut: BTreeSet::new() };
+        Self::at_level(SEMANTICS, count)
+    }
+
+    pub(crate) fn at_level(level: u16, count: usize) -> Self {
+        let mut group = Self {
+            regions: Vec::new(),
+            now_ms: START_MS,
+            history_bytes_max: 1 << 30,
+            level,
+            cut: BTreeSet::new(),
+        };
         group.add_cluster();
         for _ in 1..count {
             let r = group.add_cluster();
@@ -60,7 +70,7 @@ impl Group {
     }
 
     pub(crate) fn add_cluster(&mut self) -> usize {
-        let mut leader = Replica::new(self.regions.len() as u8);
+        let mut leader = Replica::at_level(self.level, self.regions.len() as u8);
         let follower = restore(&leader.snapshot());
         self.regions.push(Region { leader, follower, skew_ms: 0, changesets: BTreeMap::new() });
         self.regions.len() - 1
@@ -171,7 +181,10 @@ impl Group {
             Vec::from_iter((0..self.regions.len()).filter(|other| !self.cut.contains(&(r, *other))));
         let inbox = |(place, first): ((_, RegionId), u64)| {
             let find = |number| {
-                sources.iter().find_map(|s| self.regions[*s].changesets.get(&(place.1, number)).cloned())
+                let found = sources.iter().find_map(|s| self.regions[*s].changesets.get(&(place.1, number)));
+                found
+                    .filter(|it| u16::from_le_bytes([it.bytes()[0], it.bytes()[1]]) <= region.leader.level)
+                    .cloned()
             };
             let changesets: std::collections::VecDeque<_> = (first..).map_while(find).collect();
             let is_reached = |s: &usize| {
@@ -182,6 +195,7 @@ impl Group {
         let mut plan = state.plan(
             &Inboxes::from_iter(state.wanted().into_iter().map(inbox)),
             self.now_ms + 1 + region.skew_ms,
+            0,
         );
         (plan.exchange.history_bytes_max, plan.exchange.conflicts_max) = (self.history_bytes_max, 100_000);
         let changesets = Vec::from_iter(plan.changesets.iter().map(Changeset::bytes));

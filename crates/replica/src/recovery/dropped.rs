@@ -54,7 +54,11 @@ pub fn is_reserved(name: &str, files: &[String]) -> bool {
     name.starts_with(DIR_PREFIX) && files == [ORIGIN]
 }
 
-fn next_number(names: &[String]) -> u64 {
+pub(super) fn lost_writes_name(number: u64, is_complete: bool) -> String {
+    format!("{FILE_PREFIX}{number}{}.resp", if is_complete { "" } else { "-incomplete" })
+}
+
+pub(super) fn next_number(names: &[String]) -> u64 {
     let number = |name: &String| {
         let rest = name.strip_prefix(DIR_PREFIX).or(name.strip_prefix(FILE_PREFIX))?;
         rest.split(['-', '.']).next()?.parse::<u64>().ok()?.checked_add(1)
@@ -107,11 +111,7 @@ impl<'a> DroppedData<'a> {
     }
 
     pub(super) fn lost_writes_path(&self, is_complete: bool) -> PathBuf {
-        self.dir.join(format!(
-            "{FILE_PREFIX}{}{}.resp",
-            self.number,
-            if is_complete { "" } else { "-incomplete" }
-        ))
+        self.dir.join(lost_writes_name(self.number, is_complete))
     }
 
     /// Whether an earlier attempt has written the lost-writes file.

@@ -7,6 +7,7 @@
 //! - [`unsafe_recovery`]: forces a new cluster after a majority of the voters is lost.
 //! - [`rewind`]: moves a fenced node to the timeline of the region that has taken over.
 //! - [`dropped`]: keeps a copy of the files before a rewind or a recovery drops entries.
+//! - [`void_file`]: the lost-writes file of an active-active region that is no member any more.
 //! - `data_directory`: access to the logs and snapshots of a stopped node.
 
 pub(crate) mod data_directory;
@@ -17,3 +18,4 @@ pub mod repair;
 pub mod restore;
 pub mod rewind;
 pub mod unsafe_recovery;
+pub mod void_file;

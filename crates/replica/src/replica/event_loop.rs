@@ -11,6 +11,8 @@ use quorate_env::{Instant, LocalBoxFuture, MemoryUse, clock};
 use quorate_inject::{Bug, is_injected};
 use tokio::sync::mpsc;
 
+use quorate_keyspace::Victim;
+
 use super::executor::on_executor;
 use super::stall_detection::{Notice, StallDetector};
 use super::{Inner, InternalClient, Milestone, Replica, usage_seed};
@@ -411,6 +413,20 @@ impl Replica {
             evictor.report_retained(&inner.keyspace);
         }
         self.shared.consensus.proposer.memory_short.store(is_short, Ordering::Relaxed);
+    }
+
+    /// Takes the shared keys of an active-active region that the leader wants to evict. Each must come back through
+    /// [`Self::decide_evictions`].
+    #[must_use]
+    pub fn eviction_candidates(&self) -> Vec<Victim> {
+        self.shared.inner.borrow_mut().evictor.take_candidates()
+    }
+
+    /// Evicts the candidates for which the flag is set.
+    pub fn decide_evictions(&self, candidates: Vec<(Victim, bool)>) {
+        let evictor = &mut self.shared.inner.borrow_mut().evictor;
+        candidates.into_iter().for_each(|(candidate, evicts)| evictor.decide(candidate, evicts));
+        self.shared.wakeup.notify_one();
     }
 
     /// Active expiry. While no client writes, the leader reclaims expired keys as fast as it can. If another entry arrived since the last

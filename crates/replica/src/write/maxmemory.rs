@@ -3,12 +3,16 @@
 //! Before it sends a batch, the leader compares its memory usage with the limit. Above the limit it picks keys and evicts them with an
 //! entry that names them. If no key can be evicted, it sets `memory_short` in the batch header, and every replica refuses the commands that
 //! may need memory. The memory of other nodes plays no part.
+//!
+//! An active-active region evicts a shared key for all regions, so the session first asks the others whether they use it (R172). While it
+//! asks or is cut off, memory may exceed the limit by a margin.
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::Instant;
+use quorate_keyspace::regions::Regions;
 use quorate_keyspace::{EvictionPolicy, Keyspace, Reply, Victim, VictimSelector};
 
 use crate::client::Client;
@@ -55,6 +59,9 @@ pub type MemoryProbe = Rc<dyn Fn() -> Memory>;
 /// Beyond this many bytes above the limit, reads wait for the first eviction.
 const FAR_ABOVE_BYTES: u64 = 64 << 10;
 
+/// The margin of an active-active region is a quarter of the limit, and at least this.
+const MARGIN_BYTES_MIN: u64 = 16 << 20;
+
 /// The number of keys per eviction command.
 const KEYS_PER_COMMAND: usize = 16;
 
@@ -90,6 +97,12 @@ pub(crate) struct Evictor {
     reported: (bool, Option<Instant>),
     /// The keyspace's write count at the last check.
     seen_version: u64,
+    /// The shared keys that the other regions must be asked about.
+    candidates: Vec<Victim>,
+    /// Their size, together with that of those for which the answer is outstanding.
+    asked_bytes: u64,
+    /// The candidates that no other region uses more than this one.
+    approved: Vec<Victim>,
 }
 
 /// The evictions that are proposed but not applied yet.
@@ -113,6 +126,9 @@ impl Evictor {
             was_short: false,
             reported: (false, None),
             seen_version: 0,
+            candidates: Vec::new(),
+            asked_bytes: 0,
+            approved: Vec::new(),
         }
     }
 
@@ -128,6 +144,10 @@ impl Evictor {
             self.chooser.forget(db, &key);
         }
         let over = self.over(keyspace, memory);
+        if !self.approved.is_empty() {
+            let approved = std::mem::take(&mut self.approved);
+            self.send_all(approved, &mut write);
+        }
         let mut frees = |lead: &mut Self| {
             keyspace.policy() != EvictionPolicy::NoEviction
                 && (lead.evict(keyspace, share(keyspace, over, memory), memory, &mut write)
@@ -154,6 +174,17 @@ impl Evictor {
     /// evicted.
     pub(crate) fn is_far_above(&self) -> bool {
         self.pending.is_first.get()
+    }
+
+    /// Takes the shared keys that wait for the other regions. Each must come back through [`Self::decide`].
+    pub(crate) fn take_candidates(&mut self) -> Vec<Victim> {
+        std::mem::take(&mut self.candidates)
+    }
+
+    /// Has the next check evict a candidate, or forgets it.
+    pub(crate) fn decide(&mut self, candidate: Victim, evicts: bool) {
+        self.asked_bytes -= candidate.bytes as u64;
+        if evicts { self.approved.push(candidate) } else { self.chooser.forget(candidate.db, &candidate.key) }
     }
 
     /// Call while another node leads.
@@ -195,24 +226,39 @@ impl Evictor {
         let was_waiting = self.chooser.has_pending();
         let mut victims = Vec::new();
         let before = self.pending.bytes.get();
-        let mut bytes = before;
+        let mut bytes = before + self.asked_bytes;
+        let is_within_margin = || over <= (memory.limit / 4).max(MARGIN_BYTES_MIN);
         while bytes < over && victims.len() < keys_max {
             let Some(victim) = self.chooser.choose(keyspace, memory.samples) else { break };
             bytes += victim.bytes as u64;
             victims.push(victim);
         }
-        victims.sort_by_key(|victim| victim.db);
-        let found =
+        let mut found =
             was_waiting || !victims.is_empty() || keyspace.has_txn_locks() && keyspace.evictable() > 0;
-        for of_database in victims.chunk_by(|a, b| a.db == b.db) {
-            for some in of_database.chunks(KEYS_PER_COMMAND) {
-                self.send(some, write);
+        if keyspace.asks_before_evicting() {
+            for shared in victims.extract_if(.., |victim| keyspace.is_shared(&victim.key)) {
+                self.asked_bytes += shared.bytes as u64;
+                self.candidates.push(shared);
             }
+            found &= self.asked_bytes == 0 || is_within_margin();
         }
+        found |= keyspace.regions().is_some_and(Regions::is_partitioned) && is_within_margin();
+        self.send_all(victims, write);
         if before == 0 && over >= FAR_ABOVE_BYTES && self.pending.bytes.get() > 0 {
             self.pending.is_first.set(true);
         }
         found
+    }
+
+    fn send_all(
+        &self,
+        mut victims: Vec<Victim>,
+        write: &mut impl FnMut(Rc<dyn Client>, usize, &[&[u8]]) -> bool,
+    ) {
+        victims.sort_by_key(|victim| victim.db);
+        for of_database in victims.chunk_by(|a, b| a.db == b.db) {
+            of_database.chunks(KEYS_PER_COMMAND).for_each(|some| self.send(some, write));
+        }
     }
 
     fn send(&self, victims: &[Victim], write: &mut impl FnMut(Rc<dyn Client>, usize, &[&[u8]]) -> bool) {

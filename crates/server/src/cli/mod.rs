@@ -13,6 +13,7 @@ use quorate_transfer::options::{Compare, Export, Import};
 
 use crate::startup::flags::Server;
 use crate::subcommands::check::Check;
+use crate::subcommands::region::Region;
 use crate::subcommands::replay::Replay;
 use crate::subcommands::status::Status;
 use crate::subcommands::upgrade::Upgrade;
@@ -77,6 +78,7 @@ pub(crate) enum Command {
     Recover(Recover),
     /// Apply the writes that a takeover or a recovery has lost. Exits with 1 if one fails.
     Replay(Replay),
+    Region(Region),
 }
 
 /// Print a shell completion script.

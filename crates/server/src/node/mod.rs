@@ -307,7 +307,7 @@ fn status(cluster: &Cluster, since: Instant) -> NodeStatus {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         uptime_ms: since.elapsed().as_millis() as u64,
         role: role(&view, id).to_owned(),
-        not_ready: cluster.not_ready(),
+        not_ready: cluster.not_ready_for_clients(),
         is_serving: cluster.is_serving(),
         is_witness: cluster.is_witness(),
         term: view.term,

@@ -4,6 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::{Instant, clock};
+use quorate_keyspace::acl::{Acl, User};
 use quorate_keyspace::command::lookup;
 use quorate_keyspace::glob::Glob;
 use quorate_keyspace::regions::{Change, ConflictReport, LostValue, NewRegion, Regions, Request};
@@ -13,12 +14,17 @@ use quorate_resp::Value;
 use super::count;
 use crate::connection::Connection;
 use crate::node::Node;
+use crate::regions::identity::{ANY_REGION, Membership};
 use crate::regions::link::{Link, secret};
 use crate::regions::status::ActiveRegion;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a change of the table waits for the other regions before it replies.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
+/// After this long, a region that has failed has the state `unreachable`.
+const LOST_TIMEOUT: Duration = Duration::from_secs(6);
+/// How many stopped jobs and captures a reply names.
+const NAMED_MAX: usize = 10;
 /// How long the primary region may take for the snapshot of a first copy.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The bytes of a first copy in one log entry.
@@ -48,17 +54,76 @@ pub(super) fn describe_cluster(node: &Node) -> Result<NewRegion, CommandError> {
         () if node.origins.is_some() => "a cluster without cache origins".to_owned(),
         () => {
             secret(node).map_err(refusal)?;
-            let cluster = node.cluster.consensus().identity().cluster();
+            let cluster = node.timeline_id();
             return Ok(NewRegion { name: name.to_string(), cluster, addresses: node.region_addresses() });
         }
     };
     Err(refusal(format_args!("an active-active region needs {lacks}")))
 }
 
-/// `JOIN address ...`: makes this cluster a region, with a copy of the primary region's data.
-pub(super) async fn join(node: &Node, addresses: &[String]) -> Result<String, CommandError> {
+/// `JOIN` of a member: tells it where another region of its group is reached.
+async fn reconnect(node: &Node, addresses: &[String]) -> Result<String, CommandError> {
+    let me = node.with_regions(Regions::me);
+    let asked = Link::connect_to_region(node, addresses, ANY_REGION).await.map(|(_, answer)| answer);
+    match asked {
+        Ok(answer)
+            if answer.membership == Membership::Member
+                && Some(answer.region) != me
+                && answer.region != ANY_REGION
+                && !addresses
+                    .iter()
+                    .all(|addr| node.addresses_of(|id| id == answer.region).contains(addr)) =>
+        {
+            let is_stored = node.set_hint(answer.region, addresses).await;
+            is_stored
+                .then(|| "OK".to_owned())
+                .ok_or(CommandError::fixed("TRYAGAIN this region has no leader"))
+        }
+        Ok(answer)
+            if answer.membership != Membership::Member
+                && node.with_regions(|regions| regions.is_member(answer.region)) == Some(true) =>
+        {
+            node.set_hint(answer.region, addresses).await;
+            Err(CommandError::fixed("TRYAGAIN this region is just learning that the others have removed it"))
+        }
+        Ok(_) => Err(refusal("this cluster is already an active-active region")),
+        Err(_) if node.with_regions(Regions::is_removed) == Some(true) => {
+            Err(CommandError::fixed("TRYAGAIN this region has just ended its membership"))
+        }
+        Err(error) => Err(refusal(format_args!(
+            "this cluster is already an active-active region, and reaches no other region of its group there: {error}"
+        ))),
+    }
+}
+
+/// The names of the users that a first copy has changed or removed. The default user of a new cluster does not count.
+fn replaced_users(before: &Acl, after: &Acl) -> Vec<String> {
+    let is_in =
+        |user: &User, users: &Acl| users.get(user.name()).is_some_and(|other| other.has_rules_of(user));
+    let replaced = before.iter().filter(|user| !is_in(user, after) && !is_in(user, &Acl::default()));
+    replaced.map(|user| user.name().escape_ascii().to_string()).collect()
+}
+
+/// `JOIN address ... [FORCE]`: makes this cluster a region, with a copy of the primary region's data.
+pub(super) async fn join(node: &Node, addresses: &[String], is_forced: bool) -> Result<String, CommandError> {
     let own = describe_cluster(node)?;
     node.replica.catch_up().await;
+    if node.with_regions(Regions::exchanges) == Some(true) {
+        return reconnect(node, addresses).await;
+    }
+    node.regions.has_joined.set(true);
+    node.prepare_rejoin(addresses, is_forced).await?;
+    // The leader lists the void writes as conflicts.
+    let next_void = || node.with_regions(Regions::next_void).flatten();
+    while let Some(next) = next_void() {
+        let begun = Instant::now();
+        while next_void() == Some(next) && begun.elapsed() < CONFIRM_TIMEOUT {
+            clock::sleep(POLL_INTERVAL).await;
+        }
+        if next_void() == Some(next) {
+            break;
+        }
+    }
     node.replica.with_keyspace(Keyspace::check_may_join)?;
     let failed = |error: std::io::Error| {
         let text = error.to_string();
@@ -69,6 +134,18 @@ pub(super) async fn join(node: &Node, addresses: &[String]) -> Result<String, Co
         }
     };
     let mut link = Link::connect(node, addresses).await.map_err(failed)?;
+    let ((level, is_open), users) = (link.describe().await.map_err(failed)?, node.access.users());
+    let own_level = node.replica.with_keyspace(|k| k.level().level);
+    if level != i64::from(own_level) {
+        return Err(refusal(format_args!(
+            "cannot join: the group has cluster version {level}, and this cluster has {own_level}. Raise the lower one with QUORATE UPGRADE"
+        )));
+    }
+    if is_open && !users.allows_anonymous() && !is_forced {
+        return Err(refusal(
+            "this cluster requires a password, but the group does not, and JOIN replaces the users: set requirepass in the primary region first, or add FORCE",
+        ));
+    }
     let words = [own.name, own.cluster.to_string(), node.databases().to_string()]
         .into_iter()
         .chain(own.addresses)
@@ -99,17 +176,49 @@ pub(super) async fn join(node: &Node, addresses: &[String]) -> Result<String, Co
             chunk += 1;
         }
     }
-    let has_joined = node.with_regions(Regions::exchanges) == Some(true);
-    has_joined.then(|| "OK".to_owned()).ok_or(CommandError::fixed("TRYAGAIN the copy could not be loaded"))
+    if node.with_regions(Regions::exchanges) != Some(true) {
+        return Err(CommandError::fixed("TRYAGAIN the copy could not be loaded"));
+    }
+    node.report_readiness();
+    let replaced = replaced_users(&users, &node.replica.with_keyspace(|k| k.users().clone()));
+    if replaced.is_empty() {
+        return Ok("OK".to_owned());
+    }
+    let text = format!("the users and passwords of the group have replaced these: {}", replaced.join(", "));
+    tracing::warn!("{text}");
+    Ok(format!("OK, but {text}"))
 }
 
 /// `LEAVE`
 pub(super) async fn leave(node: &Node) -> Result<String, CommandError> {
-    node.request_in_region(&Request::Leave, &[]).await.map(|_| "OK".to_owned())
+    node.request_in_region(&Request::Leave, &[]).await?;
+    node.report_readiness();
+    Ok("OK".to_owned())
+}
+
+/// Refuses a takeover from a region whose writes still arrive. It waits until a region that has just failed counts as unreachable.
+async fn check_lost(node: &Node, names: &[String]) -> Result<(), CommandError> {
+    let is_live = |region: &ActiveRegion| {
+        names.contains(&region.name) && ["connected", "relayed", "merging", "newer"].contains(&region.state)
+    };
+    let begun = Instant::now();
+    while let Some(region) = node.active_regions().regions.into_iter().find(is_live) {
+        if begun.elapsed() > LOST_TIMEOUT {
+            return Err(refusal(format_args!(
+                "region {} is {}, and a takeover makes its last writes void: use SWITCH, WRITERS and REMOVE, or add FORCE",
+                region.name, region.state
+            )));
+        }
+        clock::sleep(10 * POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Changes the table, and waits a while for the other regions to confirm that.
-pub(super) async fn change(node: &Node, change: Change) -> Result<String, CommandError> {
+pub(super) async fn change(node: &Node, change: Change, is_forced: bool) -> Result<String, CommandError> {
+    if let (Change::Takeover(names), false) = (&change, is_forced) {
+        check_lost(node, names).await?;
+    }
     let leaving = match &change {
         Change::Remove(name) => std::slice::from_ref(name),
         Change::Takeover(names) => names,
@@ -141,12 +250,24 @@ pub(super) async fn change(node: &Node, change: Change) -> Result<String, Comman
     if !matches!(change, Change::Takeover(_)) {
         unconfirmed(leaving).await;
     }
-    let request = Request::Change(change.clone());
-    node.request_in_region(&request, &[]).await?;
-    Ok(unconfirmed(&[]).await.map_or_else(
-        || "OK".to_owned(),
-        |name| format!("OK, but region {name} has not confirmed the change yet"),
-    ))
+    let checked = change.clone();
+    let mut stopped = node.replica.with_keyspace_on_executor(move |k| k.stopped_by(&checked)).await;
+    if stopped.len() > NAMED_MAX {
+        let more = stopped.split_off(NAMED_MAX).len();
+        stopped.push(format!("and {more} more"));
+    }
+    if matches!(change, Change::Writers(..)) && !stopped.is_empty() && !is_forced {
+        return Err(refusal(format_args!(
+            "the change would stop {}. Give their keys a prefix with one writer first, or add FORCE",
+            stopped.join(", ")
+        )));
+    }
+    node.request_in_region(&Request::Change(change), &[]).await?;
+    let late = unconfirmed(&[]).await.map(|name| format!("region {name} has not confirmed the change yet"));
+    let notes = Vec::from_iter(
+        late.into_iter().chain((!stopped.is_empty()).then(|| format!("it stops {}", stopped.join(", ")))),
+    );
+    Ok(if notes.is_empty() { "OK".to_owned() } else { format!("OK, but {}", notes.join(", and ")) })
 }
 
 /// `WRITERS`
@@ -275,21 +396,4 @@ pub(super) fn reply_conflicts(conflicts: &[ConflictReport], reply: &mut Reply<'_
         text(reply, "winner-region", winner.map(|winner| winner.region.as_bytes()));
         line(reply, "winner-command", winner.map_or(&[], |winner| &winner.command));
     }
-}
-
-/// For WAIT: returns a function that counts the other regions which have applied all writes of this region so far.
-pub(super) fn confirmations(node: &Node) -> Option<impl Fn() -> i64> {
-    let (me, needed) = node.with_regions(|regions| (regions.me(), regions.changeset_of_writes()))?;
-    Some(move || {
-        let regions = node.with_regions(Regions::reports).unwrap_or_default();
-        regions
-            .iter()
-            .filter(|region| {
-                region.id != me
-                    && region.role != "removed"
-                    && region.has_started
-                    && region.confirmed >= needed
-            })
-            .count() as i64
-    })
 }

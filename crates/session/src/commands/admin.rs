@@ -163,14 +163,20 @@ pub(super) async fn wait_for_region(node: &Node, connection: &Connection, args: 
         Err(error) => return finish(connection, Err(error)),
     };
     let (guard, mut have) = (WaitGuard::begin(connection), 0);
-    let confirmations = super::active_regions::confirmations(node);
+    let mut is_void = false;
     let waiting = async {
+        let mut needed = None;
         loop {
-            have = match &confirmations {
-                Some(count) => count(),
-                None => i64::from(is_stored_by_standby(node, connection).await),
+            if needed.is_none() && node.placement().is_some() {
+                needed = node.changesets_of_writes(connection).await;
+            }
+            let count = match &needed {
+                Some(needed) => node.confirmations(connection, needed),
+                None if node.placement().is_some() => Some(0),
+                None => Some(i64::from(is_stored_by_standby(node, connection).await)),
             };
-            if have >= wanted || is_cancelled(connection) {
+            (have, is_void) = (count.unwrap_or(0), count.is_none());
+            if have >= wanted || is_void || is_cancelled(connection) {
                 return;
             }
             clock::sleep(POLL_INTERVAL).await;
@@ -180,7 +186,7 @@ pub(super) async fn wait_for_region(node: &Node, connection: &Connection, args: 
         Some(limit) => drop(quorate_env::timeout(limit, waiting).await),
         None => waiting.await,
     }
-    if !close_if_abandoned(connection, wanted, have) {
+    if is_void || !close_if_abandoned(connection, wanted, have) {
         finish(connection, guard.error().map(|()| connection.reply(&mut |reply| reply.int(have))));
     }
 }

@@ -419,7 +419,7 @@ fn replication(cx: &Cx<'_>, out: &mut String) {
         "quorate_term": view.term,
         "quorate_leader": view.leader.map_or_else(|| "none".to_owned(), |l| l.to_string()),
         "quorate_voters": view.voters.len(),
-        "quorate_ready": u8::from(cx.node.cluster.not_ready().is_none()),
+        "quorate_ready": u8::from(cx.node.cluster.not_ready_for_clients().is_none()),
         "quorate_failures_to_spare": cx.node.cluster.failures_to_spare(&liveness).map_or(-1, usize::cast_signed),
         "quorate_committed": view.committed,
         "quorate_applied": cx.node.replica.with_keyspace(quorate_keyspace::Keyspace::index),

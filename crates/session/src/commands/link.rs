@@ -4,22 +4,30 @@
 //! |---|---|
 //! | `HELLO region nonce` | this node's nonce |
 //! | `PROOF proof` | this node's proof. The other requests need this one first |
+//! | `MEMBER group caller region count (region number checksum) ... address ...` | this region, the caller's membership, and the last changeset of it |
 //! | `PULL group caller region from` | this node's clock, how long it has waited, and changesets; or only the last changeset of a removed caller |
 //! | `AS user db protocol epoch version caller number` | OK, once that changeset of the caller is applied. The commands that follow run as those of a client |
-//! | `FOR address previews` | OK. Names that client for the audit log. `previews` is 1 for the console. `b60eeed` replies with an error |
+//! | `FOR address previews` | OK. Names that client for the audit log. `previews` is 1 for the console |
 //! | `SCRIPT source` | OK, once the script is cached |
-//! | `POSITION` | the number of the changeset that will contain all writes so far |
+//! | `POSITION [CURRENT]` | the number of the changeset that will contain all writes that this node has applied, or all so far |
+//! | `USAGE LRU\|LFU db key ...` | how little this node uses each key |
+//! | `DESCRIBE` | the cluster version, and whether clients need no password |
 //! | `ADD name cluster databases address ...` | the ID of a new region, once its copy is ready |
 //! | `COPY` | the next bytes of that copy, or none at its end; the time that the caller's clock must pass first |
+//!
+//! Release b60eeed replies to `MEMBER`, `FOR`, `CURRENT`, `USAGE` and `DESCRIBE` with a syntax error.
 
 use std::rc::Rc;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_cluster::config::Appendfsync;
 use quorate_env::{Instant, timeout};
+use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::regions::{Change, NewRegion, RegionCopy, RegionId, Regions, Request, TableId};
 use quorate_keyspace::{CommandError, Keyspace};
+use quorate_replica::Failure;
 use quorate_resp::Protocol;
 
 use super::table::Task;
@@ -29,7 +37,8 @@ use crate::connection::link::Copying;
 use crate::dispatch::{LOADING, WITNESS};
 use crate::node::Node;
 use crate::node::call::Call;
-use crate::regions::link::{ACCEPTOR, CALLER, LINK_TIMEOUT, nonce, secret};
+use crate::regions::identity::OTHER_GROUP;
+use crate::regions::link::{ACCEPTOR, CALLER, LINK_TIMEOUT, nonce, parse_secret, secret};
 
 /// How long PULL waits for a changeset. An idle region closes one every second.
 const PULL_WAIT: Duration = Duration::from_millis(1500);
@@ -41,8 +50,8 @@ const WRONG_SECRET: CommandError =
     CommandError::fixed("WRONGPASS region-secret differs between the two nodes");
 const UNPROVED: CommandError =
     CommandError::fixed("NOAUTH QUORATE LINK is for the nodes of active-active regions");
-const OTHER_GROUP: CommandError =
-    CommandError::fixed("ERR this node is not in the caller's group of regions");
+const CALLER_REMOVED: CommandError =
+    CommandError::fixed("ERR the caller's region was removed from the group");
 
 type Outcome = Result<(), CommandError>;
 
@@ -56,18 +65,22 @@ fn failure(error: impl std::fmt::Display) -> CommandError {
 
 pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
     let args = Vec::from_iter(args[2..].iter().map(Vec::as_slice));
-    let is_trusted = connection.link.borrow().is_trusted;
+    let is_trusted =
+        connection.link.borrow().secret.as_ref().is_some_and(|proved| secrets(&node).contains(proved));
     let outcome = match args[..] {
         _ if !node.is_ready() => Err(LOADING),
         _ if node.is_witness => Err(WITNESS),
         [b"HELLO", _, theirs] if theirs.len() <= NONCE_BYTES_MAX => hello(&node, &connection, theirs),
         [b"PROOF", proof] => check_proof(&node, &connection, proof),
         _ if !is_trusted => Err(UNPROVED),
+        [b"MEMBER", group, caller, wanted, count, ref rest @ ..] => {
+            member(&node, &connection, [group, caller, wanted, count], rest).await
+        }
         [b"PULL", group, caller, region, from] => {
             pull(&node, &connection, [group, caller, region, from]).await
         }
         [b"AS", user, db, protocol, epoch, version, caller, changeset] => {
-            let applied = wait_for_caller(&node, caller, changeset).await;
+            let applied = wait_for_caller(&node, &connection, caller, changeset).await;
             applied.and_then(|()| act_as(&node, &connection, user, [db, protocol, epoch, version]))
         }
         [b"FOR", addr, previews] => {
@@ -80,9 +93,18 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
             let _ = Call::write(&node.replica, 0, &[b"\0script", source]).answer().await;
             return connection.reply(&mut |reply| reply.ok());
         }
-        [b"POSITION"] => {
-            let number = node.with_regions(Regions::changeset_of_writes).unwrap_or(0);
-            return connection.reply(&mut |reply| reply.int(number as i64));
+        [b"POSITION"] => position(&node, &connection),
+        [b"POSITION", b"CURRENT"] => match timeout(LINK_TIMEOUT, node.replica.catch_up()).await {
+            Ok(()) => position(&node, &connection),
+            Err(_) => Err(Failure::NoQuorum.error()),
+        },
+        [b"USAGE", kind, ref keys @ ..] => usage(&node, &connection, kind == b"LFU", keys),
+        [b"DESCRIBE"] => {
+            let level = node.replica.with_keyspace(|k| k.level().level);
+            return reply_numbers(
+                &connection,
+                &[level.into(), node.access.users().allows_anonymous().into()],
+            );
         }
         [b"ADD", name, cluster, databases, ref addresses @ ..] => {
             add(&node, &connection, [name, cluster, databases], addresses).await
@@ -107,16 +129,70 @@ fn hello(node: &Node, connection: &Connection, theirs: &[u8]) -> Outcome {
     Ok(())
 }
 
+/// The secrets that this node accepts.
+fn secrets(node: &Node) -> [Arc<str>; 2] {
+    [node.config.region_secret(), node.config.region_secret_alternate()]
+}
+
 fn check_proof(node: &Node, connection: &Connection, proof: &[u8]) -> Outcome {
-    let (secret, [theirs, own]) =
-        (secret(node).map_err(failure)?, connection.link.borrow_mut().nonces.take().ok_or(UNPROVED)?);
-    if !secret.verifies(&[CALLER, &theirs, &own], proof) {
-        return Err(WRONG_SECRET);
-    }
-    connection.link.borrow_mut().is_trusted = true;
+    let [theirs, own] = connection.link.borrow_mut().nonces.take().ok_or(UNPROVED)?;
+    let mut known =
+        secrets(node).into_iter().filter_map(|text| Some((parse_secret(node, &text).ok()?, text)));
+    let (secret, text) =
+        known.find(|(secret, _)| secret.verifies(&[CALLER, &theirs, &own], proof)).ok_or(WRONG_SECRET)?;
+    connection.link.borrow_mut().secret = Some(text);
     connection.peer.is_remote.set(true);
     connection.modes.redirects.set(false);
     connection.reply(&mut |reply| reply.bulk(&secret.prove(&[ACCEPTOR, &theirs, &own])));
+    Ok(())
+}
+
+fn reply_numbers(connection: &Connection, numbers: &[i64]) {
+    connection.reply(&mut |reply| {
+        reply.array(numbers.len());
+        numbers.iter().for_each(|number| reply.int(*number));
+    });
+}
+
+async fn member(
+    node: &Node,
+    connection: &Connection,
+    [group, caller, wanted, count]: [&[u8]; 4],
+    rest: &[&[u8]],
+) -> Outcome {
+    let (group, caller) = (number(group)?, number(caller)?);
+    let (positions, addresses) =
+        rest.split_at_checked(number::<usize>(count)?.saturating_mul(3)).ok_or(CommandError::SYNTAX)?;
+    let parse = |[region, at, checksum]: &[&[u8]; 3]| Ok((number(region)?, (number(at)?, number(checksum)?)));
+    let positions = positions.as_chunks().0.iter().map(parse).collect::<Result<Vec<_>, CommandError>>()?;
+    let answer = node.answer_caller((group, caller), number(wanted)?, &positions).await?;
+    connection.link.borrow_mut().identity = Some((group, answer.region));
+    // A copy of the caller's region is behind what this one has of it.
+    if positions.iter().any(|(region, own)| {
+        *region == caller && caller != answer.region && (own.0 > answer.position.0 || *own == answer.position)
+    }) {
+        node.learn_addresses(
+            caller,
+            &Vec::from_iter(addresses.iter().map(|addr| String::from_utf8_lossy(addr).into_owned())),
+        )
+        .await;
+    }
+    reply_numbers(connection, &answer.numbers());
+    Ok(())
+}
+
+fn position(node: &Node, connection: &Connection) -> Outcome {
+    let number = node.with_regions(Regions::changeset_of_writes).unwrap_or(0);
+    connection.reply(&mut |reply| reply.int(number as i64));
+    Ok(())
+}
+
+fn usage(node: &Node, connection: &Connection, is_lfu: bool, keys: &[&[u8]]) -> Outcome {
+    let scores = node.replica.with_keyspace(|k| {
+        let score = |[db, key]: &[&[u8]; 2]| Ok(k.score_for_region(number(db)?, key, is_lfu) as i64);
+        keys.as_chunks().0.iter().map(score).collect::<Result<Vec<_>, CommandError>>()
+    });
+    reply_numbers(connection, &scores?);
     Ok(())
 }
 
@@ -140,6 +216,9 @@ async fn pull(node: &Node, connection: &Connection, [group, caller, region, from
         }
     };
     let changesets = timeout(PULL_WAIT, waiting).await.unwrap_or_default();
+    if node.with_regions(Regions::me) != Some(caller) {
+        node.check_member()?;
+    }
     if !is_durable(node).await {
         return Err(CommandError::fixed("TRYAGAIN this region cannot make its log durable"));
     }
@@ -167,9 +246,19 @@ async fn is_durable(node: &Node) -> bool {
         && node.replica.replicas_synced(index, others, LINK_TIMEOUT / 3).await >= others
 }
 
-/// Waits for the writes that the caller's commands must see.
-async fn wait_for_caller(node: &Node, caller: &[u8], changeset: &[u8]) -> Outcome {
-    let is_applied = node.wait_for_changeset(number(caller)?, number(changeset)?).await;
+/// Checks that both regions are still members, and waits for the writes that the caller's commands must see.
+async fn wait_for_caller(node: &Node, connection: &Connection, caller: &[u8], changeset: &[u8]) -> Outcome {
+    let (caller, expected) = (number(caller)?, connection.link.borrow().identity);
+    if !is_injected(Bug::LinkTrustsAddress) {
+        node.check_member()?;
+        let (own, is_removed) = node
+            .with_regions(|regions| (regions.identity(), regions.was_removed(caller)))
+            .ok_or(OTHER_GROUP)?;
+        if is_removed || expected.is_some_and(|expected| expected != own) {
+            return Err(if is_removed { CALLER_REMOVED } else { OTHER_GROUP });
+        }
+    }
+    let is_applied = node.wait_for_changeset(caller, number(changeset)?).await;
     is_applied.then_some(()).ok_or(CommandError::fixed("TRYAGAIN it lacks the latest writes of this region"))
 }
 

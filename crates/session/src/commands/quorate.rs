@@ -20,7 +20,7 @@ pub(super) fn status(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
         reply.bulk(field.as_bytes());
         reply.int(n as i64);
     };
-    let (not_ready, warnings) = (cx.node.cluster.not_ready(), cx.node.cluster.warnings());
+    let (not_ready, warnings) = (cx.node.cluster.not_ready_for_clients(), cx.node.cluster.warnings());
     reply.map(21);
     number(reply, "id", cx.node.cluster.node_id());
     number(reply, "term", view.term);

@@ -13,17 +13,28 @@ use crate::dispatch::LOADING;
 use crate::node::{Node, maintenance};
 
 const USAGE: CommandError = CommandError::fixed(
-    "ERR usage: QUORATE REGION [SWITCH region | TAKEOVER region | REMOVE region | WAIT numregions timeout | STATUS | JOIN address | \
-     LEAVE | WRITERS [prefix region ...] | CONFLICTS [FROM id] [MATCH pattern] [COUNT count]]",
+    "ERR usage: QUORATE REGION [SWITCH region | TAKEOVER region [FORCE] | REMOVE region | WAIT numregions timeout | STATUS | \
+     JOIN address [FORCE] | LEAVE | WRITERS [prefix region ... [FORCE]] | CONFLICTS [FROM id] [MATCH pattern] [COUNT count]]",
 );
 
 pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
-    let words: Vec<String> = args[2..].iter().map(|arg| text(arg).into()).collect();
+    let mut words: Vec<String> = args[2..].iter().map(|arg| text(arg).into()).collect();
     let action = words.first().map(|word| word.to_ascii_lowercase());
     let is_active = node.placement().is_some();
+    // A region may have that name.
+    let is_force = |word: &mut String| {
+        word.eq_ignore_ascii_case("force")
+            && node.active_regions().regions.iter().all(|region| region.name != *word)
+    };
+    let is_forced = words.len() > 2
+        && matches!(action.as_deref(), Some("takeover" | "join" | "writers"))
+        && words.pop_if(is_force).is_some();
     let outcome = match (action.as_deref(), words.len()) {
         (None, _) if !is_active => {
             return connection.reply(&mut |reply| list(&node.cluster.regions(), reply));
+        }
+        (Some("status"), 1) if !is_active => {
+            return connection.reply(&mut |reply| standby_status(&node, reply));
         }
         (None, _) | (Some("status"), 1) => {
             return connection.reply(&mut |reply| active_regions::status(&node, reply));
@@ -41,9 +52,11 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
         },
         (Some(action @ ("switch" | "takeover" | "remove")), 2)
         | (Some(action @ ("writers" | "join")), 2..)
-        | (Some(action @ "leave"), 1) => change(&node, &connection, action, &args, &words[1..]).await,
+        | (Some(action @ "leave"), 1) => {
+            change(&node, &connection, action, &args, &words[1..], is_forced).await
+        }
         (Some(action @ "takeover"), 3..) if is_active => {
-            change(&node, &connection, action, &args, &words[1..]).await
+            change(&node, &connection, action, &args, &words[1..], is_forced).await
         }
         _ => Err(USAGE),
     };
@@ -70,24 +83,45 @@ async fn change(
     action: &str,
     args: &[Vec<u8>],
     names: &[String],
+    is_forced: bool,
 ) -> Result<String, CommandError> {
     let line: [&[u8]; 2] = [b"QUORATE", b"FAILOVER"];
     let (command, users) = (resolve(&line)?, node.known_users().ok_or(LOADING)?);
     users.check(c.auth.user.get(), command, &line).map_err(|denied| denied.error(command))?;
     let change = match action {
-        "join" => return active_regions::join(node, names).await,
+        "join" => return active_regions::join(node, names, is_forced).await,
         "leave" => return active_regions::leave(node).await,
         "writers" => Change::Writers(args[3].clone(), names[1..].to_vec()),
-        _ if node.placement().is_none() => return change_standby(node, action, &names[0]).await,
+        _ if node.placement().is_none() => return change_standby(node, action, &names[0], is_forced).await,
         "switch" => Change::Switch(names[0].clone()),
         "remove" => Change::Remove(names[0].clone()),
         _ => Change::Takeover(names.to_vec()),
     };
-    active_regions::change(node, change).await
+    active_regions::change(node, change, is_forced).await
 }
 
-async fn change_standby(node: &Node, action: &str, region: &str) -> Result<String, CommandError> {
+async fn change_standby(
+    node: &Node,
+    action: &str,
+    region: &str,
+    is_forced: bool,
+) -> Result<String, CommandError> {
+    let own = node.config.region();
+    let is_live_primary =
+        |other: &RegionStatus| other.is_primary && other.name == region && *other.name != *own;
     let outcome = match action {
+        // A primary region that works hands over without a loss.
+        "takeover"
+            if is_forced
+                && node.is_ready()
+                && node.cluster.can_serve_reads()
+                && node.cluster.regions().iter().any(is_live_primary) =>
+        {
+            match maintenance::announced(node, node.cluster.switch_region(&own)).await {
+                Err(_) => node.cluster.take_over_from(region).await,
+                switched => switched,
+            }
+        }
         "switch" if node.is_ready() => maintenance::announced(node, node.cluster.switch_region(region)).await,
         "switch" => return Err(LOADING),
         "takeover" => node.cluster.take_over_from(region).await,
@@ -113,12 +147,49 @@ fn list(regions: &[RegionStatus], reply: &mut Reply<'_>) {
     for region in regions {
         reply.map(8);
         ["name", &region.name, "role", region.role()].iter().for_each(|word| reply.bulk(word.as_bytes()));
-        for (field, number) in figures(region) {
-            reply.bulk(field.as_bytes());
-            match number {
-                Some(number) => reply.int(number as i64),
-                None => reply.null(),
-            }
+        put_figures(&figures(region), reply);
+    }
+}
+
+/// `STATUS` of a cluster with a standby region: the fields of an active-active region, and then those of [`list`].
+fn standby_status(node: &Node, reply: &mut Reply<'_>) {
+    let (regions, own) = (
+        if node.cluster.has_two_regions() { node.cluster.regions() } else { Vec::new() },
+        node.config.region(),
+    );
+    reply.array(regions.len());
+    for region in &regions {
+        let state = match () {
+            () if *region.name == *own => "self",
+            () if region.reachable * 2 <= region.nodes => "unreachable",
+            () if !region.is_primary && region.applied_ms.is_none() => "joining",
+            () => "connected",
+        };
+        // The lag and the backlog are those of the standby, and a primary region has neither.
+        let of_standby = |figure: Option<u64>| figure.or(region.is_primary.then_some(0));
+        let common = [
+            ("lag-ms", of_standby(region.applied_ms)),
+            ("backlog-bytes", of_standby(region.backlog_bytes)),
+            ("clock-offset-ms", None),
+            ("conflicts", Some(0)),
+        ];
+        reply.map(12);
+        ["name", &region.name, "role", region.role(), "state", state]
+            .iter()
+            .for_each(|word| reply.bulk(word.as_bytes()));
+        put_figures(common.iter().chain(&figures(region)[..5]), reply);
+    }
+}
+
+fn put_figures<'a>(
+    figures: impl IntoIterator<Item = &'a (&'static str, Option<u64>)>,
+    reply: &mut Reply<'_>,
+) {
+    for (field, number) in figures {
+        reply.bulk(field.as_bytes());
+        match number {
+            Some(number) => reply.int(*number as i64),
+            None => reply.null(),
         }
     }
 }

@@ -99,9 +99,18 @@ async fn open_at(node: &Node, time_ms: u64) -> Result<(u64, Snapshot), CommandEr
 /// Opens a snapshot of the present. Several logs reach a moment at different times, so they keep a history until all have passed it.
 async fn open_now(node: &Node) -> Result<(u64, Snapshot), CommandError> {
     if !node.shards.is_multi_shard() {
-        barrier(&node.replica).await?;
-        let view = node.replica.open_view(None).await?;
-        pass(node, &node.replica, view.time_ms()).await?;
+        // While an active-active region installs a merge, a view could have a part of a transaction.
+        let is_installing = || node.with_regions(|regions| regions.is_installing()) == Some(true);
+        let view = loop {
+            barrier(&node.replica).await?;
+            if !is_installing() {
+                let view = node.replica.open_view(None).await?;
+                pass(node, &node.replica, view.time_ms()).await?;
+                if !is_installing() {
+                    break view;
+                }
+            }
+        };
         if !node.shards.is_multi_shard() {
             return Ok((view.time_ms(), Snapshot::new(node.shards.all(), vec![view])));
         }
@@ -123,7 +132,13 @@ pub(super) async fn snapshot(Task { node, connection: c, args, .. }: Task) {
         }
         _ if c.tracked.borrow().is_some() => Err(TRACKING),
         _ if c.watched.get() > 0 => Err(WATCHING),
-        [] => open_now(&node).await,
+        [] => {
+            async {
+                node.await_forwarded(&c).await?;
+                open_now(&node).await
+            }
+            .await
+        }
         [word, time] if word.eq_ignore_ascii_case(b"at") => {
             async { open_at(&node, parse_time(time, node.now_ms())?).await }.await
         }

@@ -150,6 +150,10 @@ pub(crate) struct LogPosition {
     pub(crate) written: Cell<u64>,
     /// An administrative command may have written to the log after that, at an index that this node does not know.
     pub(crate) has_unindexed_write: Cell<bool>,
+    /// For each group and active-active region to which writes were forwarded: the changeset that has them, unless that is unknown.
+    pub(crate) forwarded: std::cell::RefCell<std::collections::BTreeMap<(u64, u32), Option<u64>>>,
+    /// When the last of them was forwarded.
+    pub(crate) forwarded_at: Cell<Option<quorate_env::Instant>>,
 }
 
 impl LogPosition {

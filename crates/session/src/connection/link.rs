@@ -1,9 +1,10 @@
 //! The state of a connection from a node of another active-active region.
 
 use std::io;
+use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_keyspace::regions::{RegionCopy, TableId};
+use quorate_keyspace::regions::{RegionCopy, RegionId, TableId};
 
 /// Reads the next chunk of a snapshot.
 pub(crate) type Chunks = Box<dyn FnMut() -> io::Result<Option<Bytes>>>;
@@ -13,8 +14,10 @@ pub(crate) type Chunks = Box<dyn FnMut() -> io::Result<Option<Bytes>>>;
 pub(crate) struct LinkState {
     /// The caller's nonce and this node's, until the caller sends its proof.
     pub(crate) nonces: Option<[Vec<u8>; 2]>,
-    /// The caller has proved `region-secret`.
-    pub(crate) is_trusted: bool,
+    /// The secret that the caller has proved.
+    pub(crate) secret: Option<Arc<str>>,
+    /// The group and the region for which the caller takes this node, unless it is too old to tell.
+    pub(crate) identity: Option<(u64, RegionId)>,
     /// For forwarded commands: the region table by which the caller has sent them here.
     pub(crate) table: Option<TableId>,
     /// For forwarded commands: the address of their client, unless the caller is too old to send it.
@@ -31,4 +34,12 @@ pub(crate) struct Copying {
     pub(crate) ready: (Vec<u8>, usize),
     /// The time of the snapshot, once it has ended.
     pub(crate) time_ms: u64,
+}
+
+impl super::Connection {
+    /// Whether it has logged in or has proved `region-secret`, and may therefore send requests of any size.
+    #[inline]
+    pub(crate) fn is_trusted(&self) -> bool {
+        self.auth.authenticated.get() || self.link.borrow().secret.is_some()
+    }
 }

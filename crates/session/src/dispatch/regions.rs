@@ -69,6 +69,9 @@ impl State {
             }
             _ => placement.scope(command, args),
         };
+        if command.scans.is_some() && self.node.expects_forwarded(&self.connection) {
+            return Some(Dispatch::Soon);
+        }
         let is_idle = self.connection.in_flight.is_empty();
         if self.reads_own_copy(command, args)
             && (placement.destination(scope) != Destination::Here || !placement.is_active())
@@ -121,7 +124,9 @@ impl State {
         if watching != Watching::No && forwarded.uses_copies {
             self.forwarding.watches_copies.set(true);
         }
-        encode_command(&mut forwarded.bytes, args);
+        forwarded.follows_session = placement.follows_session(placement.scope(command, args));
+        // The home applies its own `rename-command`.
+        encode_command(&mut forwarded.bytes, &self.node.renamed.typed_line(args));
         forwarded.scripts.extend(self.node.replica.with_keyspace(|k| k.script_source(args)));
         self.track_forwarded(command, args);
         if may_block {
@@ -198,9 +203,11 @@ impl State {
             forwarded.uses_copies |= placement.uses_copies(command, &args);
             self.track_forwarded(command, &args);
         }
-        encode_command(&mut forwarded.bytes, &["MULTI"]);
-        forwarded.bytes.extend(queue.lines);
-        encode_command(&mut forwarded.bytes, &["EXEC"]);
+        forwarded.follows_session = placement.follows_session(scope);
+        let [multi, exec] = [&b"MULTI"[..], b"EXEC"].map(|name| vec![name]);
+        for args in [multi].into_iter().chain(lines(&queue.lines)).chain([exec]) {
+            encode_command(&mut forwarded.bytes, &self.node.renamed.typed_line(&args));
+        }
         queue.monitor_lines.iter().for_each(|line| self.node.stats.monitors.feed(line));
         let watching =
             if self.forwarding.watches_in.take().is_some() { Watching::Ends } else { Watching::No };

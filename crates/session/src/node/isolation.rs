@@ -94,7 +94,7 @@ impl Node {
 
     /// Starts to disconnect a client if another node may serve it better.
     fn review_client(&self, c: &Connection) {
-        if c.disconnect.get().is_some() || c.link.borrow().is_trusted {
+        if c.disconnect.get().is_some() || c.link.borrow().secret.is_some() {
             return;
         }
         // A client that has no other address returns at once, and must not do so in a tight loop.

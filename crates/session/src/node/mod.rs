@@ -559,7 +559,7 @@ impl Node {
         };
         // A loading node that knows of no password replies LOADING. Its sessions skip large requests unread.
         let open = self.known_users().is_none_or(|users| users.allows_anonymous());
-        if open || connection.auth.authenticated.get() { limits } else { limits.unauthenticated() }
+        if open || connection.is_trusted() { limits } else { limits.unauthenticated() }
     }
 
     /// Runs once per second: frees idle buffers, and closes connections that exceed `timeout` or their output buffer limits.

@@ -18,18 +18,21 @@ const VOID_BYTES_MAX: usize = 256 << 10;
 /// Runs while this node leads an active-active region.
 pub(super) async fn lead(node: &Rc<Node>) {
     let (feeds, mut tasks, mut last) = (Rc::new(Feeds::default()), Tasks::default(), Instant::now());
-    let identity = |regions: &Regions| (regions.group(), regions.me());
-    let leads_for = node.with_regions(identity);
-    while node.replica.leads() && node.with_regions(identity) == leads_for {
+    let (leads_for, mut last_backlog) = (node.with_regions(Regions::identity), 0);
+    while node.replica.leads() && node.with_regions(Regions::identity) == leads_for {
+        if node.has_forked_timeline() {
+            node.end_membership("a recovery has started a new timeline").await;
+        }
         let wanted = node.with_regions(Regions::wanted).unwrap_or_default();
         feeds.follow(node, &wanted, &mut tasks);
-        let Some(plan) = plan(node, &feeds) else {
+        let backlog = node.backlog_bytes();
+        let Some(plan) = plan(node, &feeds, backlog.saturating_sub(last_backlog) as usize) else {
             end_removed_region(node, &feeds, leads_for.unwrap_or_default()).await;
             clock::sleep(CHECK_INTERVAL).await;
             continue;
         };
         let interval = node.config.region_interval();
-        let due = if plan.is_behind {
+        let due = if plan.is_behind || plan.is_installing {
             Duration::ZERO
         } else if plan.has_work {
             interval
@@ -41,24 +44,26 @@ pub(super) async fn lead(node: &Rc<Node>) {
             let _ = timeout(left.min(interval), feeds.grown.notified()).await;
             continue;
         }
-        last = Instant::now();
+        (last, last_backlog) = (Instant::now(), backlog);
         let changesets = Vec::from_iter(plan.changesets.iter().map(Changeset::bytes));
         let is_applied = node.request_in_region(&Request::Exchange(plan.exchange), &changesets).await.is_ok();
         if !is_applied || plan.is_behind && node.with_regions(Regions::wanted) == Some(wanted) {
             clock::sleep(CHECK_INTERVAL).await;
         }
+        // A busy runtime rarely polls its sockets, so exchanges that follow each other would keep clients waiting.
+        tokio::task::yield_now().await;
     }
 }
 
 /// The next exchange. `None` if this region takes part in none now.
-fn plan(node: &Node, feeds: &Feeds) -> Option<Plan> {
-    if feeds.removed_after.get().is_some() || node.cluster.is_out_of_space() {
+fn plan(node: &Node, feeds: &Feeds, written: usize) -> Option<Plan> {
+    if feeds.removed_after.get().is_some() || node.has_forked_timeline() || node.cluster.is_out_of_space() {
         return None;
     }
     let (addresses, now_ms) = (node.region_addresses(), node.now_ms());
     node.replica.with_keyspace(|k| {
         let regions = k.regions().filter(|regions| regions.exchanges())?;
-        let mut plan = regions.plan(&feeds.inboxes.borrow(), now_ms.max(k.time_ms()));
+        let mut plan = regions.plan(&feeds.inboxes.borrow(), now_ms.max(k.time_ms()), written);
         let exchange = &mut plan.exchange;
         (exchange.addresses, exchange.links) = (addresses, feeds.links(regions));
         (exchange.history_bytes_max, exchange.conflicts_max) =
@@ -72,7 +77,7 @@ async fn end_removed_region(node: &Node, feeds: &Feeds, identity: (u64, RegionId
     // After a failure, the next turn of the loop tries again.
     if let Some(last) = feeds.removed_after.take() {
         tracing::warn!(
-            "the other regions have removed this one: QUORATE REGION CONFLICTS lists its void writes"
+            "the other regions have removed this one: its nodes save its void writes in lost-writes files"
         );
         let _ = node.request_in_region(&Request::Removed { identity, last }, &[]).await;
     }

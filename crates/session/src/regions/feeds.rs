@@ -15,7 +15,8 @@ use quorate_resp::Value;
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::link::Link;
+use super::identity::ANY_REGION;
+use super::link::{LINK_TIMEOUT, Link};
 use super::{CHECK_INTERVAL, status};
 use crate::node::Node;
 
@@ -48,14 +49,15 @@ enum Pulled {
 }
 
 impl Source {
+    /// Asks nodes of the region `wanted` for the changesets of `region`.
     async fn pull(
         &mut self,
         node: &Node,
-        addresses: &[String],
+        (addresses, wanted): (&[String], RegionId),
         region: RegionId,
         from: u64,
     ) -> io::Result<Pulled> {
-        let pulled = self.try_pull(node, addresses, region, from).await;
+        let pulled = self.try_pull(node, (addresses, wanted), region, from).await;
         if !matches!(pulled, Ok(Pulled::Changesets(..))) {
             (self.link, self.turn) = (None, self.turn + 1);
             clock::sleep(CHECK_INTERVAL).await;
@@ -66,22 +68,34 @@ impl Source {
     async fn try_pull(
         &mut self,
         node: &Node,
-        addresses: &[String],
+        (addresses, wanted): (&[String], RegionId),
         region: RegionId,
         from: u64,
     ) -> io::Result<Pulled> {
+        self.link.take_if(|link| !link.is_usable(node));
         let link = match &mut self.link {
             Some(link) => link,
             none => {
                 let at = self.turn % addresses.len().max(1);
-                none.insert(Link::connect(node, addresses.get(at..=at).unwrap_or_default()).await?)
+                none.insert(
+                    Link::connect_to_region(node, addresses.get(at..=at).unwrap_or_default(), wanted)
+                        .await?
+                        .0,
+                )
             }
         };
-        let (group, me) = node.with_regions(|regions| (regions.group(), regions.me())).unwrap_or_default();
+        let ((group, me), asked) = (node.with_regions(Regions::identity).unwrap_or_default(), Instant::now());
         let numbers = [group, me.into(), region.into(), from].map(|number| number.to_string());
-        let asked = Instant::now();
-        let reply =
-            link.call(&[&[&b"PULL"[..]], &numbers.each_ref().map(String::as_bytes)[..]].concat()).await?;
+        link.send_request(&[&["PULL".to_owned()], &numbers[..]].concat());
+        // The changesets may confirm writes of another cluster that is taken for this region.
+        if !link.is_released {
+            link.ask_membership(node, wanted);
+        }
+        let (reply, elapsed, now_ms) =
+            (link.receive_result(LINK_TIMEOUT).await?, asked.elapsed(), node.now_ms());
+        if !link.is_released {
+            link.membership(node).await?;
+        }
         let (clock_ms, held_ms, encoded) = match reply.as_array() {
             Some([Value::Int(last)]) => return Ok(Pulled::Removed(last.unsigned_abs())),
             Some([Value::Int(clock_ms), Value::Int(held_ms), encoded @ ..]) if !encoded.is_empty() => {
@@ -89,7 +103,7 @@ impl Source {
             }
             _ => return Err(io::Error::other("the node has no further changeset")),
         };
-        let offset_ms = clock_ms + (asked.elapsed().as_millis() as i64 - held_ms) / 2 - node.now_ms() as i64;
+        let offset_ms = clock_ms + (elapsed.as_millis() as i64 - held_ms) / 2 - now_ms as i64;
         let (level, mut changesets) = (node.replica.with_keyspace(|k| k.level().level), Vec::new());
         for (number, bytes) in (from..).zip(encoded) {
             match Changeset::decode(bytes.as_bytes().unwrap_or_default(), level) {
@@ -275,11 +289,13 @@ impl Feeds {
                     // It is not closed yet, or `fill_gaps` fetches it.
                     let _ = timeout(CHECK_INTERVAL, node.changesets.added()).await;
                 } else {
-                    self.take(
-                        place,
-                        source.pull(&node, &node.addresses_of(|other| other == region), region, next).await,
-                        true,
-                    );
+                    let addresses = node.addresses_of(|other| other == region);
+                    let pulled = source.pull(&node, (&addresses, region), region, next).await;
+                    match &pulled {
+                        Ok(_) => node.regions.errors.borrow_mut().remove(&region),
+                        Err(error) => node.regions.errors.borrow_mut().insert(region, error.to_string()),
+                    };
+                    self.take(place, pulled, true);
                 }
             }
         };
@@ -294,9 +310,11 @@ impl Feeds {
                     .then(|| node.addresses_of(|other| other != region && other != me))
                     .filter(|all| !all.is_empty())
                 {
-                    Some(addresses) => {
-                        self.take(place, source.pull(&node, &addresses, region, next).await, false)
-                    }
+                    Some(addresses) => self.take(
+                        place,
+                        source.pull(&node, (&addresses, ANY_REGION), region, next).await,
+                        false,
+                    ),
                     None => {
                         source.link = None;
                         clock::sleep(2 * CHECK_INTERVAL).await;
@@ -325,9 +343,9 @@ pub(super) async fn fill_gaps(node: &Node) {
             clock::sleep(GAP_CHECK_INTERVAL).await;
         }
         for (region, first, last) in missing {
-            let addresses = [node.member_addresses(false), node.addresses_of(|other| other != me)].concat();
+            let addresses = [node.own_region_addresses(), node.addresses_of(|other| other != me)].concat();
             if let Ok(Pulled::Changesets(mut changesets, _)) =
-                sources.entry(region).or_default().pull(node, &addresses, region, first).await
+                sources.entry(region).or_default().pull(node, (&addresses, ANY_REGION), region, first).await
             {
                 changesets.retain(|changeset| changeset.number() <= last);
                 node.changesets.insert(changesets);

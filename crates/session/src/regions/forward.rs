@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use quorate_keyspace::CommandError;
-use quorate_keyspace::regions::{RegionId, TableId};
+use quorate_keyspace::regions::{RegionId, Regions, TableId};
 use quorate_replica::Client;
 use quorate_resp::Protocol;
 
@@ -41,6 +41,8 @@ pub(crate) struct Forwarded {
     pub(crate) may_block: bool,
     /// It uses something that both regions have a copy of. It must see this region's earlier writes, and later commands must see its own.
     pub(crate) uses_copies: bool,
+    /// This region writes its keys too, but its ONCE session belongs to the other one.
+    pub(crate) follows_session: bool,
 }
 
 /// What a batch has to do with the client's watched keys.
@@ -105,12 +107,14 @@ impl Forwarding {
         (region, table): (RegionId, TableId),
         watching: Watching,
     ) {
-        let mut batch = VecDeque::new();
+        let (mut batch, (group, me)) =
+            (VecDeque::new(), node.with_regions(Regions::identity).unwrap_or_default());
+        let pool = (group, me, region);
         let link = match watching {
             Watching::Continues | Watching::Ends => {
                 self.watch_link.take().ok_or_else(|| io::Error::other("the link of its WATCH has broken"))
             }
-            Watching::No | Watching::Begins => take_link(&node, region).await,
+            Watching::No | Watching::Begins => take_link(&node, pool).await,
         };
         let relaying = async {
             let mut link = link?;
@@ -126,7 +130,7 @@ impl Forwarding {
             }
             Ok(link) => {
                 let mut idle = node.regions.idle.borrow_mut();
-                let idle = idle.entry(region).or_default();
+                let idle = idle.entry(pool).or_default();
                 idle.extend((idle.len() < IDLE_LINKS_MAX).then_some(link));
             }
             Err(error) => {
@@ -135,7 +139,7 @@ impl Forwarding {
                 }
                 if !client.closing.get() {
                     // The other idle links have probably broken too.
-                    node.regions.idle.borrow_mut().remove(&region);
+                    node.regions.idle.borrow_mut().remove(&pool);
                 }
                 if client.relay.is_partial() {
                     // The client would take an error for the rest of its reply.
@@ -145,12 +149,19 @@ impl Forwarding {
                     .placement()
                     .map(|placement| placement.name_of(region).to_owned())
                     .unwrap_or_default();
-                let was_sent = batch.iter().map(|command| command.may_write);
-                for is_unknown in was_sent.chain(self.waiting.take().iter().map(|_| false)) {
-                    let outcome = if is_unknown {
-                        "UNKNOWN the command may have been applied"
-                    } else {
-                        "CLUSTERDOWN REGION the command was not applied"
+                if batch.iter().any(|command| command.may_write) {
+                    node.note_forwarded(&client, region, None);
+                }
+                let (was_sent, waiting) =
+                    (batch.iter().map(|command| (command, command.may_write)), self.waiting.take());
+                for (command, is_unknown) in was_sent.chain(waiting.iter().map(|command| (command, false))) {
+                    let outcome = match () {
+                        // The client then opens a session in this region, which can go on without the other one.
+                        () if command.follows_session => {
+                            "FORGOTTEN only another region knows whether this ONCE request was executed"
+                        }
+                        () if is_unknown => "UNKNOWN the command may have been applied",
+                        () => "CLUSTERDOWN REGION the command was not applied",
                     };
                     let error =
                         CommandError::new(format!("{outcome}: region {name} does not answer ({error})"));
@@ -164,11 +175,14 @@ impl Forwarding {
     }
 }
 
-async fn take_link(node: &Node, region: RegionId) -> io::Result<Link> {
-    let take_idle = || node.regions.idle.borrow_mut().get_mut(&region)?.pop();
-    match std::iter::from_fn(take_idle).find_map(|mut link| link.is_open().then_some(link)) {
+async fn take_link(node: &Node, pool @ (.., region): (u64, RegionId, RegionId)) -> io::Result<Link> {
+    node.regions.idle.borrow_mut().retain(|(group, me, _), _| (*group, *me) == (pool.0, pool.1));
+    let take_idle = || node.regions.idle.borrow_mut().get_mut(&pool)?.pop();
+    match std::iter::from_fn(take_idle).find_map(|mut link| link.is_usable(node).then_some(link)) {
         Some(link) => Ok(link),
-        None => Link::connect(node, &node.addresses_of(|other| other == region)).await,
+        None => {
+            Ok(Link::connect_to_region(node, &node.addresses_of(|other| other == region), region).await?.0)
+        }
     }
 }
 
@@ -218,7 +232,8 @@ async fn relay(
     // A blocking command is the last one. A request behind it would hide from the home that the client has left.
     let reads_back = batch.iter().any(|command| command.uses_copies && command.may_write);
     let may_block = batch.back().is_some_and(|command| command.may_block);
-    if reads_back && !may_block {
+    let may_write = batch.iter().any(|command| command.may_write);
+    if may_write && !may_block {
         put_request(&mut request, &[b"POSITION"]);
     }
     // An invalidation must not overtake the value that it is for.
@@ -242,8 +257,8 @@ async fn relay(
         if bytes.windows(b"-NOSCRIPT".len()).take(1 << 10).any(|word| word == b"-NOSCRIPT") {
             link.scripts.clear();
         }
-        let caught_up = if reads_back && batch.len() == 1 {
-            catch_up(node, link, region, !may_block).await
+        let caught_up = if may_write && batch.len() == 1 {
+            follow_writes(node, client, link, region, (!may_block, reads_back)).await
         } else {
             Ok(())
         };
@@ -313,11 +328,26 @@ async fn wait_for_room(node: &Node, client: &Connection, link: &mut Link) -> io:
     if client.closing.get() { Err(io::Error::other("the client has disconnected")) } else { Ok(()) }
 }
 
-/// Waits until this node has applied the writes of a batch, so that the client reads them here. A lagging region gives up.
-async fn catch_up(node: &Node, link: &mut Link, region: RegionId, has_asked: bool) -> io::Result<()> {
-    let position =
-        if has_asked { link.receive(LINK_TIMEOUT).await? } else { link.call(&[b"POSITION"]).await? };
-    node.wait_for_changeset(region, position.as_int().unwrap_or(0).unsigned_abs()).await;
+/// Records in which changeset the writes of a batch are. With `reads_back`, it waits until this node has applied them, so that the client
+/// reads them here. A lagging region gives up.
+async fn follow_writes(
+    node: &Node,
+    client: &Connection,
+    link: &mut Link,
+    region: RegionId,
+    (has_asked, reads_back): (bool, bool),
+) -> io::Result<()> {
+    node.note_forwarded(client, region, None);
+    let position = match (has_asked, reads_back) {
+        (true, _) => link.receive_result(LINK_TIMEOUT).await?,
+        (false, true) => link.call(&[b"POSITION"]).await?,
+        (false, false) => return Ok(()),
+    };
+    let number = position.as_int().unwrap_or(0).unsigned_abs();
+    node.note_forwarded(client, region, Some(number));
+    if reads_back {
+        node.wait_for_changeset(region, number).await;
+    }
     Ok(())
 }
 

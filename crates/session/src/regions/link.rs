@@ -11,9 +11,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use futures_util::FutureExt;
 use futures_util::future::select_ok;
+use futures_util::{FutureExt, TryFutureExt};
 use quorate_env::{Keepalive, Stream, timeout};
+use quorate_keyspace::CommandError;
 use quorate_replica::Secret;
 use quorate_resp::{ReplyScanner, Value, ValueDecoder, ValueLimits, encode_command};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -27,29 +28,28 @@ const KEEPALIVE: Duration = Duration::from_secs(10);
 const READ_BYTES: usize = 64 << 10;
 const READ_BYTES_MIN: usize = 8 << 10;
 
+const PREFIX: [&[u8]; 2] = [b"QUORATE", b"LINK"];
+
 /// The words that each end proves.
 pub(crate) const CALLER: &[u8] = b"quorate region caller";
 pub(crate) const ACCEPTOR: &[u8] = b"quorate region acceptor";
 
+/// `region-secret`, or `region-secret-alternate`.
+pub(crate) fn parse_secret(node: &Node, text: &str) -> io::Result<Secret> {
+    let id = node.cluster.node_id();
+    Secret::parse(text.as_bytes()).map_err(|_| {
+        io::Error::other(format!("region-secret of node {id} is not set, or shorter than 16 bytes"))
+    })
+}
+
 /// The secret of this node.
 pub(crate) fn secret(node: &Node) -> io::Result<Secret> {
-    // Every link needs the secret, so the copy of a region cannot write to the group of the original.
-    let identity = node.cluster.consensus().identity();
-    if identity.timeline().lineage.is_separate_database()
-        && node.replica.with_keyspace(|k| k.region_cluster()).is_some_and(|id| id != identity.cluster())
-    {
-        return Err(io::Error::other(
-            "this separate database is a copy of an active-active region, and exchanges nothing with its group: use `quorate restore` \
-             for a copy without regions, or `quorate recover --replace` to take the place of the region",
-        ));
-    }
-    let unset = |_| {
-        io::Error::other(format!(
-            "region-secret of node {} is not set, or shorter than 16 bytes",
-            node.cluster.node_id()
-        ))
-    };
-    Secret::parse(node.config.region_secret().as_bytes()).map_err(unset)
+    parse_secret(node, &node.config.region_secret())
+}
+
+/// Whether an error means that the other end does not know a request, because it runs release b60eeed.
+pub(crate) fn is_unknown_request(error: &io::Error) -> bool {
+    error.to_string() == CommandError::SYNTAX.text()
 }
 
 pub(crate) fn nonce(node: &Node) -> Vec<u8> {
@@ -58,7 +58,12 @@ pub(crate) fn nonce(node: &Node) -> Vec<u8> {
 
 /// Appends a request of `QUORATE LINK`.
 pub(crate) fn put_request(out: &mut Vec<u8>, words: &[&[u8]]) {
-    encode_command(out, &[&[&b"QUORATE"[..], b"LINK"], words].concat());
+    encode_command(out, &[&PREFIX, words].concat());
+}
+
+/// Whether a command line is such a request. `rename-command` does not apply to it.
+pub(crate) fn is_request(args: &[&[u8]]) -> bool {
+    args.starts_with(&PREFIX)
 }
 
 /// An authenticated connection. After an error it must be dropped.
@@ -80,17 +85,35 @@ pub(crate) struct Link {
     /// The scripts that were sent over it.
     pub(super) scripts: BTreeSet<Arc<[u8]>>,
     is_shut_down: bool,
+    /// The secret that it has proved.
+    secret: Arc<str>,
+    /// The other end does not know `MEMBER`.
+    pub(super) is_released: bool,
 }
 
 impl Link {
     /// Connects to the first of these addresses that answers.
     pub(crate) async fn connect(node: &Node, addresses: &[String]) -> io::Result<Self> {
+        Ok(Self::connect_checked(node, addresses, async |_| Ok(())).await?.0)
+    }
+
+    /// Connects to the first of these addresses that answers and passes `check`.
+    pub(super) async fn connect_checked<T>(
+        node: &Node,
+        addresses: &[String],
+        check: impl AsyncFn(&mut Self) -> io::Result<T>,
+    ) -> io::Result<(Self, T)> {
+        let attempt = async |addr: &str| {
+            let mut link = timeout(LINK_TIMEOUT, Self::connect_to(node, addr))
+                .await
+                .map_err(|_| io::ErrorKind::TimedOut)??;
+            let checked = check(&mut link).await?;
+            io::Result::Ok((link, checked))
+        };
         let attempts = Vec::from_iter(addresses.iter().map(|addr| {
-            Box::pin(async move {
-                let connected = timeout(LINK_TIMEOUT, Self::connect_to(node, addr)).await;
-                let connected = connected.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()));
-                connected.map_err(|error| io::Error::new(error.kind(), format!("{addr}: {error}")))
-            })
+            Box::pin(
+                attempt(addr).map_err(move |error| io::Error::new(error.kind(), format!("{addr}: {error}"))),
+            )
         }));
         if attempts.is_empty() {
             return Err(io::Error::other("no address is known"));
@@ -99,7 +122,8 @@ impl Link {
     }
 
     async fn connect_to(node: &Node, addr: &str) -> io::Result<Self> {
-        let (secret, own) = (secret(node)?, nonce(node));
+        let (text, own) = (node.config.region_secret(), nonce(node));
+        let secret = parse_secret(node, &text)?;
         let stream = match addr.strip_prefix("rediss://") {
             Some(addr) => node.network.connect_tls(addr).await?,
             None => {
@@ -126,6 +150,8 @@ impl Link {
             names_clients: true,
             scripts: BTreeSet::new(),
             is_shut_down: false,
+            secret: text,
+            is_released: false,
         };
         let theirs = link.call(&[b"HELLO", node.config.region().as_bytes(), &own]).await?;
         let theirs = theirs.as_bytes().unwrap_or_default();
@@ -140,9 +166,11 @@ impl Link {
         Ok(Self { decoder: ValueDecoder::new(limits), ..link })
     }
 
-    /// Whether an idle link is still open, as far as this end knows.
-    pub(super) fn is_open(&mut self) -> bool {
-        !self.is_shut_down && self.stream.read(&mut [0]).now_or_never().is_none()
+    /// Whether an idle link is still open, as far as this end knows, and has proved the current secret.
+    pub(super) fn is_usable(&mut self, node: &Node) -> bool {
+        !self.is_shut_down
+            && self.secret == node.config.region_secret()
+            && self.stream.read(&mut [0]).now_or_never().is_none()
     }
 
     /// Queues requests. They are written by the calls that wait.
@@ -229,10 +257,32 @@ impl Link {
     }
 
     pub(crate) async fn call_within(&mut self, words: &[&[u8]], pause_max: Duration) -> io::Result<Value> {
+        self.send_request(words);
+        self.receive_result(pause_max).await
+    }
+
+    /// Queues a request of `QUORATE LINK`.
+    pub(super) fn send_request(&mut self, words: &[impl AsRef<[u8]>]) {
         let mut request = Vec::new();
-        put_request(&mut request, words);
+        put_request(&mut request, &Vec::from_iter(words.iter().map(AsRef::as_ref)));
         self.send(request);
+    }
+
+    /// Like [`Self::receive`], but an error reply is an error.
+    pub(super) async fn receive_result(&mut self, pause_max: Duration) -> io::Result<Value> {
         let reply = self.receive(pause_max).await?;
         reply.as_error().map(str::to_owned).map_or(Ok(reply), |error| Err(io::Error::other(error)))
+    }
+
+    /// The cluster version of the other end, and whether it serves clients without a password.
+    pub(crate) async fn describe(&mut self) -> io::Result<(i64, bool)> {
+        match self.call(&[b"DESCRIBE"]).await.as_ref().map(Value::as_array) {
+            Ok(Some([Value::Int(level), Value::Int(is_open)])) => Ok((*level, *is_open == 1)),
+            Err(error) if !is_unknown_request(error) => Err(io::Error::other(error.to_string())),
+            _ => {
+                self.send(b"*1\r\n$4\r\nPING\r\n".to_vec());
+                Ok((7, self.receive(LINK_TIMEOUT).await?.as_error().is_none()))
+            }
+        }
     }
 }

@@ -3,18 +3,28 @@
 //! | module | contents |
 //! |---|---|
 //! | `link` | an authenticated connection to the client port of another region |
+//! | `addresses` | where a region is reached |
+//! | `identity` | whether both ends of a link are the members that they claim to be |
 //! | `feeds` | fetching changesets from their region, through a third one, or from the nodes of this region |
 //! | `exchange` | the leader's loop that proposes exchanges |
 //! | `forward` | sending a client's commands to the home region of their keys |
+//! | `positions` | in which changeset a forwarded write is |
+//! | `eviction` | asking the other regions before a shared key is evicted |
+//! | `removal` | the lost-writes file and the readiness of a region that is no member |
 //! | `status` | lag, backlog and warnings |
 
+mod addresses;
+mod eviction;
 mod exchange;
 mod feeds;
 pub(crate) mod forward;
+pub(crate) mod identity;
 pub(crate) mod link;
+mod positions;
+mod removal;
 pub(crate) mod status;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -26,7 +36,6 @@ use quorate_keyspace::regions::{COMMAND, Placement, RegionId, Regions, Request};
 
 use crate::node::Node;
 use crate::node::call::Call;
-use crate::node::tls_address::tls_address_of;
 use link::Link;
 
 /// How often a node checks whether it has become the leader of a region, and whether it lacks changesets.
@@ -38,13 +47,24 @@ const CHANGESET_WAIT: Duration = Duration::from_secs(2);
 /// The state of a node that is not replicated.
 pub(crate) struct RegionService {
     pub(crate) random: Arc<dyn Random>,
-    /// Idle links for forwarded commands.
-    idle: RefCell<BTreeMap<RegionId, Vec<Link>>>,
+    /// Idle links for forwarded commands, by the group, this region and the other one.
+    idle: RefCell<BTreeMap<(u64, RegionId, RegionId), Vec<Link>>>,
+    /// For each group and region, the last changeset with writes that this node has forwarded.
+    forwarded: RefCell<BTreeMap<(u64, RegionId), u64>>,
+    /// Why the leader last could not fetch from a region.
+    errors: RefCell<BTreeMap<RegionId, String>>,
+    /// The removed regions that have removed this one too.
+    rivals: RefCell<Vec<String>>,
+    /// Held while this node writes a lost-writes file.
+    saving: tokio::sync::Mutex<()>,
+    /// This node has executed JOIN, which may have left a lost-writes file.
+    pub(crate) has_joined: Cell<bool>,
 }
 
 impl RegionService {
     pub(crate) fn new(random: Arc<dyn Random>) -> Self {
-        Self { random, idle: RefCell::default() }
+        let (idle, forwarded, errors, rivals, saving, has_joined) = Default::default();
+        Self { random, idle, forwarded, errors, rivals, saving, has_joined }
     }
 }
 
@@ -63,39 +83,6 @@ impl Node {
     /// The placement of keys, if this cluster is an active-active region.
     pub(crate) fn placement(&self) -> Option<Arc<Placement>> {
         self.replica.with_keyspace(|k| k.placement().cloned())
-    }
-
-    /// The client addresses of the data nodes of this cluster, with or without this node.
-    fn member_addresses(&self, with_own: bool) -> Vec<String> {
-        let view = self.cluster.view();
-        let members = view
-            .members
-            .iter()
-            .filter(|(id, _)| !view.is_witness(**id) && (with_own || **id != self.cluster.node_id()));
-        members
-            .map(|(id, member)| {
-                tls_address_of(self, *id)
-                    .map_or_else(|| member.addr.clone(), |addr| format!("rediss://{addr}"))
-            })
-            .collect()
-    }
-
-    /// The addresses at which other regions reach this one.
-    pub(crate) fn region_addresses(&self) -> Vec<String> {
-        let configured = self.config.region_addresses();
-        let configured =
-            Vec::from_iter(configured.split([' ', ',']).filter(|addr| !addr.is_empty()).map(str::to_owned));
-        if configured.is_empty() { self.member_addresses(true) } else { configured }
-    }
-
-    /// The addresses of the regions for which `is_wanted` holds.
-    fn addresses_of(&self, is_wanted: impl Fn(RegionId) -> bool) -> Vec<String> {
-        let regions = self.with_regions(Regions::reports).unwrap_or_default();
-        regions
-            .into_iter()
-            .filter(|region| is_wanted(region.id))
-            .flat_map(|region| region.addresses)
-            .collect()
     }
 
     /// Waits a while until clients of this node see a changeset. Returns whether they do.
@@ -135,9 +122,14 @@ impl Node {
         );
         match self.changesets.bytes() {
             0 => None,
-            bytes if bytes > self.config.region_backlog_max() => Some(FULL),
+            _ if self.backlog_bytes() > self.config.region_backlog_max() => Some(FULL),
             _ => (self.checkpoint_percent() >= 100).then_some(NO_MEMORY),
         }
+    }
+
+    /// The size of this region's own retained changesets. Those that a merge fetches count in the region that has written them.
+    fn backlog_bytes(&self) -> u64 {
+        self.with_regions(|regions| self.changesets.bytes_of(regions.me())).unwrap_or(0)
     }
 
     /// How much of `region-checkpoint-max` is in use.
@@ -154,7 +146,7 @@ impl Node {
 /// Background task: does a node's work while its cluster is an active-active region.
 pub(crate) async fn run(node: Rc<Node>) {
     // A cluster that is no region has no timers for this. The store reports when it founds or joins a group.
-    while node.with_regions(|regions| !regions.is_joining()) != Some(true) {
+    while node.placement().is_none() {
         node.changesets.added().await;
     }
     let leading = async {
@@ -165,5 +157,5 @@ pub(crate) async fn run(node: Rc<Node>) {
             clock::sleep(CHECK_INTERVAL).await;
         }
     };
-    tokio::join!(leading, feeds::fill_gaps(&node));
+    tokio::join!(leading, feeds::fill_gaps(&node), removal::watch(&node), eviction::ask_other_regions(&node));
 }

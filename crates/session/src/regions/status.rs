@@ -63,6 +63,7 @@ impl Node {
 
     fn describe_region(&self, me: u32, report: RegionReport, now_ms: u64) -> ActiveRegion {
         let (is_me, clock_offset_ms) = (report.id == me, report.link.clock_offset_ms);
+        let is_installing = self.with_regions(Regions::is_installing) == Some(true);
         let lag_ms = now_ms.saturating_add_signed(clock_offset_ms).saturating_sub(report.closed_ms);
         let state = match report.link.state {
             _ if is_me => "self",
@@ -71,7 +72,7 @@ impl Node {
             _ if !report.has_started && !report.is_detached => "joining",
             // A new region has no report on its links yet.
             LinkState::Down if u128::from(lag_ms) > UNREACHABLE_AFTER.as_millis() => "unreachable",
-            _ if report.is_detached => "merging",
+            _ if report.is_detached || is_installing => "merging",
             LinkState::Relayed => "relayed",
             LinkState::Direct | LinkState::Down => "connected",
         };
@@ -89,20 +90,31 @@ impl Node {
 
 /// What an operator must know about the regions, if anything. `has_gap`: this node lacks changesets that it should retain.
 pub(super) fn warning(node: &Node, has_gap: bool) -> Option<String> {
-    let ActiveRegions { regions, retained_bytes, .. } = node.active_regions();
-    if regions.iter().any(|region| (region.state, region.role) == ("self", "removed")) {
-        return Some(
-            "this region was removed from its group: see QUORATE REGION CONFLICTS, then JOIN or LEAVE"
-                .to_owned(),
-        );
+    let ActiveRegions { regions, .. } = node.active_regions();
+    let is_out = |state: &Regions| !state.is_joining() && node.check_member().is_err();
+    if node.with_regions(is_out) == Some(true) {
+        return Some(match node.with_regions(Regions::has_forked) {
+            Some(true) => "this region was recovered or rolled back, or is a copy, and is no member of its group: remove it there with \
+                           QUORATE REGION TAKEOVER and JOIN it again, or make it a plain cluster with LEAVE",
+            _ => "this region was removed from its group: see its lost-writes file or QUORATE REGION CONFLICTS, then JOIN or LEAVE",
+        }.to_owned());
     }
+    let reports = node.with_regions(Regions::reports).unwrap_or_default();
+    let cause = |name: &str| {
+        let error = reports
+            .iter()
+            .find(|report| report.name == name)
+            .and_then(|it| node.regions.errors.borrow().get(&it.id).cloned());
+        error.filter(|_| node.replica.leads()).map(|error| format!(" ({error})")).unwrap_or_default()
+    };
     let of_region = |region: &ActiveRegion| {
         let (name, seconds) =
             (&region.name, region.clock_offset_ms.unsigned_abs().div_ceil(100) as f64 / 10.0);
         Some(match region.state {
             "unreachable" => format!(
-                "region {name} is unreachable: its writes of the last {} s are missing here",
-                region.lag_ms / 1000
+                "region {name} is unreachable: its writes of the last {} s are missing here{}",
+                region.lag_ms / 1000,
+                cause(name)
             ),
             "diverged" => format!(
                 "region {name} has lost writes that it had sent: remove it with QUORATE REGION TAKEOVER, and join it again"
@@ -123,7 +135,25 @@ pub(super) fn warning(node: &Node, has_gap: bool) -> Option<String> {
     {
         warnings.push(error.to_string());
     }
-    let percent = retained_bytes.saturating_mul(100) / node.config.region_backlog_max();
+    warnings.extend(node.regions.rivals.borrow().iter().map(|name| {
+        format!("region {name} and this one have taken over from each other, and both accept writes: stop the clients of one of them")
+    }));
+    warnings.extend(
+        reports
+            .iter()
+            .filter(|it| Some(it.id) != node.with_regions(Regions::me) && node.falls_back(&it.addresses))
+            .map(|it| format!("region {} offers TLS, but this node calls it without: set tls-port", it.name)),
+    );
+    if !regions.is_empty()
+        && node.access.users().allows_anonymous()
+        && crate::settings::initial::asks_for_password(&node.config)
+    {
+        warnings.push(
+            "this node was given a password, but the group has none: set requirepass in the primary region"
+                .to_owned(),
+        );
+    }
+    let percent = node.backlog_bytes().saturating_mul(100) / node.config.region_backlog_max();
     warnings.extend(
         (percent >= 80)
             .then(|| format!("the changesets for other regions take {percent} % of region-backlog-max")),

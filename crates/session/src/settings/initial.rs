@@ -105,7 +105,11 @@ pub(crate) async fn reconcile_settings(node: &Rc<Node>) {
     let identity = node.replica.consensus().identity();
     let has_joined = identity.is_new() && !identity.is_founder();
     if node.access.users().allows_anonymous() && asks_for_password(&node.config) {
-        if has_joined {
+        if !node.replica.with_keyspace(quorate_keyspace::Keyspace::owns_users) {
+            tracing::error!(
+                "this node was given a password, but its group has none: set requirepass in the primary region"
+            );
+        } else if has_joined {
             tracing::error!(
                 "this node was given a password, but the cluster that it has joined has none: set one on all nodes with CONFIG SET \
                  requirepass"
@@ -153,7 +157,8 @@ pub(crate) fn configured_users(config: &Config) -> Acl {
     users
 }
 
-fn asks_for_password(config: &Config) -> bool {
+/// Whether the configuration of this node requires a password.
+pub(crate) fn asks_for_password(config: &Config) -> bool {
     !configured_users(config).allows_anonymous()
 }
 
@@ -161,7 +166,9 @@ fn asks_for_password(config: &Config) -> bool {
 async fn set_cluster_password(node: &Rc<Node>) {
     let (config, replica) = (&node.config, &node.replica);
     let mut logged = String::new();
-    while node.access.users().allows_anonymous() {
+    while node.access.users().allows_anonymous()
+        && replica.with_keyspace(quorate_keyspace::Keyspace::owns_users)
+    {
         let (users, known) = (config.users(), node.access.users());
         let (default, others): (Vec<&UserLine>, Vec<&UserLine>) =
             users.iter().partition(|user| user.name == DEFAULT_USER);

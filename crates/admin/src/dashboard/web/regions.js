@@ -1,9 +1,9 @@
-// The panels of the standby region and of active-active regions. Each is hidden in a cluster without them.
+// The panel of the regions of both kinds, and the details of a standby region. Each is hidden in a cluster without them.
 
 /** @import { Cluster } from "./cluster.js" */
 /**
- * @typedef {{ name: string, role: string, state: string, "lag-ms": number, "backlog-bytes": number, "clock-offset-ms": number,
- *   conflicts: number }} ActiveRegion
+ * @typedef {{ name: string, role: string, state: string, "lag-ms": number, "backlog-bytes": number, "clock-offset-ms": number | null,
+ *   conflicts: number, nodes?: number }} ActiveRegion
  */
 
 import { get, oneAtATime } from "./api.js";
@@ -63,7 +63,7 @@ export const loadActiveRegions = oneAtATime(async () => {
         badge(region.state, STATE_TONES[region.state] ?? "warn"),
         lag(region["lag-ms"]),
         orUnknown(region["backlog-bytes"], bytes),
-        orUnknown(region["clock-offset-ms"], offset),
+        region.nodes === undefined ? orUnknown(region["clock-offset-ms"], offset) : "",
         orUnknown(region.conflicts, count),
     ]);
     update(find("#active-regions > div"), table(["Region", "Role", "State", "#Lag", "#Backlog", "#Clock offset", "#Conflicts lost"], rows));

@@ -1,6 +1,6 @@
 //! The parameters for a node's place in its cluster, and regions.
 
-use super::{INT_MAX, MB, Parameter, bytes, count, milliseconds, node, seconds};
+use super::{INT_MAX, MB, Parameter, bytes, cluster, count, milliseconds, node, seconds};
 use crate::config::kind::Kind;
 
 pub(super) const MEMBERSHIP: &[Parameter] = &[
@@ -21,11 +21,18 @@ pub(super) const MEMBERSHIP: &[Parameter] = &[
     ),
     node("region-backlog-max", bytes(MB, i64::MAX), "32gb").doc(
         "Sets the maximum amount of data that this node retains for other regions. A standby that falls further behind is sent a \
-         snapshot. An active-active region refuses writes beyond it.",
+         snapshot. An active-active region refuses writes when its own take that much.",
     ),
     node("region-secret", Kind::Secret, "").doc(
         "Sets the secret with which active-active regions authenticate each other: 16 bytes or more, the same on all their nodes. \
          A client that has it can read and write all data.",
+    ),
+    node("region-secret-alternate", Kind::Secret, "").doc(
+        "Sets a second secret that this node accepts from other active-active regions, while `region-secret` is being rotated.",
+    ),
+    cluster("region-pubsub", Kind::Enum(&["local", "global"]), "local").doc(
+        "With `global`, the other active-active regions get all messages that are published in this one, and each `PUBLISH` takes a log \
+         entry. With `local`, they get only those of transactions and scripts on keys that some region forwards. Needs cluster version 8.",
     ),
     node("region-addresses", Kind::Text, "").doc(
         "Lists the addresses at which other active-active regions reach this one, separated by spaces or commas. An address that \

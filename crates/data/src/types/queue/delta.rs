@@ -58,6 +58,22 @@ impl Queue {
         numbers
     }
 
+    /// The number of the job that a delta has added, or else of the next job that its queue will add.
+    ///
+    /// # Errors
+    /// If the bytes are not a result of [`Self::delta_from`].
+    pub fn first_added_in(mut delta: &[u8]) -> Result<u64, DecodeError> {
+        let last = take_head(take_bytes(&mut delta)?)?.last_number;
+        while !delta.is_empty() {
+            let (kind, number, bytes) =
+                (take_varint(&mut delta)?, take_varint(&mut delta)?, take_bytes(&mut delta)?);
+            if (kind, number) == (JOB, last) && take_job(bytes)?.tries == 0 {
+                return Ok(last);
+            }
+        }
+        Ok(last + 1)
+    }
+
     /// Applies the result of [`Self::delta_from`].
     ///
     /// # Errors

@@ -28,6 +28,20 @@ impl Renames {
         Ok(line)
     }
 
+    /// The inverse of [`Self::line`]: the command line as a client must send it.
+    #[must_use]
+    pub fn typed_line<'a>(&'a self, args: &'a [&'a [u8]]) -> Cow<'a, [&'a [u8]]> {
+        let mut line = Cow::Borrowed(args);
+        for at in [0].into_iter().chain(once_inner(args).map(|inner| args.len() - inner.len())) {
+            if let Some((_, new)) =
+                self.0.iter().find(|(old, _)| args[at].eq_ignore_ascii_case(old.as_bytes()))
+            {
+                line.to_mut()[at] = new.as_bytes();
+            }
+        }
+        line
+    }
+
     /// Whether this is the old or the new name of a renamed command.
     #[must_use]
     pub fn affects(&self, name: &[u8]) -> bool {

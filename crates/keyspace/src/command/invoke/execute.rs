@@ -164,7 +164,9 @@ impl Keyspace {
         if db >= self.databases() {
             reply.error(&CommandError::DB_OUT_OF_RANGE);
         } else {
-            let ctx = ReadCtx::new(self, db, args, now_ms, seed).with_user(user).node_local();
+            let merged = self.regions().and_then(|regions| self.merged_copy(regions, command, db, args));
+            let (keyspace, db) = merged.as_deref().map_or((self, db), |merged| (merged, 0));
+            let ctx = ReadCtx::new(keyspace, db, args, now_ms, seed).with_user(user).node_local();
             if let Some(expiry_ms) = ctx.invoke(command, reply) {
                 return ReadOutcome::NeedsTime(expiry_ms);
             }

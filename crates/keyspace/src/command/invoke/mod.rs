@@ -63,6 +63,9 @@ impl Keyspace {
         reply: &mut Reply<'_>,
     ) -> Executed {
         let Call { db, args, seed, source } = call;
+        if self.observers.regions.is_some() {
+            self.begin_command_in_region(command, args);
+        }
         let is_entry = matches!(source, Source::Entry { .. });
         let write = match command.handler {
             Handler::Write(write) | Handler::SessionOrWrite(write) => Some(write),

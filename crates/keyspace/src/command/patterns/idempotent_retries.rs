@@ -147,7 +147,12 @@ pub(crate) fn restore_request(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> 
     }
     let (RequestId { session, n }, mut result) = parse_result(&ctx.args[1..])?;
     result.reply = Some(REPLY_LOST.into());
-    reply.int(ctx.keyspace.meta.sessions.record_lost(session, n, result).into());
+    ctx.keyspace.open_lost_session(session, result.user);
+    let is_new = ctx.keyspace.meta.sessions.record_lost(session, n, result.clone());
+    if is_new {
+        ctx.keyspace.send_result((session, n), &result);
+    }
+    reply.int(is_new.into());
     Ok(())
 }
 
@@ -226,6 +231,7 @@ impl Keyspace {
         }
         let (version, mut has_reply, level) = (self.version(), false, self.level());
         let lost = self.begin_lost_request(number.session);
+        self.begin_request_in_region();
         let run = |reply: &mut Reply<'_>| has_reply = run(self, reply);
         let recorded = match level.measures_contents {
             true => reply.record_short(REPLY_BYTES_MAX, run),
@@ -243,6 +249,7 @@ impl Keyspace {
             let done = recorded
                 .map_or(OnceResult { user, hash, reply: None }, |bytes| OnceResult::new(user, hash, bytes));
             self.put_once_result(number.pair(), &done);
+            self.send_result(number.pair(), &done);
             self.meta.sessions.record(number.session, number.n, done);
             self.meta.sessions.retries.note(number.session, number.n);
             self.meta.sessions.local_retries.note(number.session, number.n);

@@ -47,6 +47,7 @@ pub(crate) fn spublish(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
 fn publish_message(ctx: &mut WriteCtx<'_>, sharded: bool, reply: &mut Reply<'_>) -> Outcome {
     let (channel, message) = (ctx.arg(1), ctx.arg(2));
     ctx.keyspace.events.message(channel, message, sharded);
+    ctx.keyspace.send_message(channel, message, sharded);
     reply.int(ctx.keyspace.subscribers.receivers(channel, sharded));
     Ok(())
 }

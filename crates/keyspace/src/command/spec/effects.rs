@@ -1,20 +1,22 @@
 //! [`Effects`]: how a write reaches Redis replicas, other regions, other shards and the lost-writes file.
 
+use quorate_data::number::parse_i64;
 use quorate_data::types::list::End;
 
-use super::ArgsPredicate;
 use super::family::setters;
+use super::{ArgsPredicate, Command, Flags, Props};
 use crate::state::events::NotifyFlags;
 use crate::state::regions::effect::Op;
 
 /// Keyspace notifications, each with its class.
 type Events = &'static [(&'static str, NotifyFlags)];
 
-/// What every write states. Apply depends on `region`, `split` and their details, so those of a released command must not change.
+/// What every write states. Apply depends on `region`, `merge`, `split` and their details, so those of a released command must not change.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Effects {
     pub(crate) psync: Psync,
     pub(crate) region: Region,
+    pub(crate) merge: Merge,
     pub(crate) lost: Repeat,
     pub(crate) split: Split,
     /// The notifications that accompany [`Split::Values`], except `new`, `del` and `expire`.
@@ -33,14 +35,26 @@ impl Effects {
     /// It changes only fields or members that it names.
     pub(crate) const MEMBERS: Self = Self::new(Psync::Members, Region::Members, Repeat::Members);
     /// It changes only the TTL of its key.
-    pub(crate) const EXPIRY: Self = Self::new(Psync::Expiry, Region::Expiry, Repeat::Expiry);
+    pub(crate) const EXPIRY: Self =
+        Self::new(Psync::Expiry, Region::Expiry, Repeat::Expiry).merge(Merge::Overwrites);
     /// The commands that it runs have their own effects, or every cluster makes its changes by itself.
-    pub(crate) const IMPLICIT: Self = Self::VALUE.lost(Repeat::Implicit);
+    pub(crate) const IMPLICIT: Self = Self::VALUE.lost(Repeat::Implicit).merge(Merge::Indirect);
     pub(crate) const SERVER_STATE: Self = Self::VALUE.change(Change::ServerState);
 
     pub(crate) const fn new(psync: Psync, region: Region, lost: Repeat) -> Self {
         let (split, change, ends, options) = (Split::Values, Change::Other, Ends::Back, Options::None);
-        Self { psync, region, lost, split, events: &[], change, ends, options, members: None }
+        Self {
+            psync,
+            region,
+            merge: Merge::Conditional,
+            lost,
+            split,
+            events: &[],
+            change,
+            ends,
+            options,
+            members: None,
+        }
     }
 
     /// Redis has the command, and the same line has the same effect there.
@@ -50,7 +64,10 @@ impl Effects {
 
     /// It removes the members that follow its key.
     pub(crate) const fn removal(op: Op) -> Self {
-        Self::verbatim(Region::Writes(2, 1)).change(Change::RemoveMembers(op)).members(2, 1, 0)
+        Self::verbatim(Region::Writes(2, 1))
+            .merge(Merge::Overwrites)
+            .change(Change::RemoveMembers(op))
+            .members(2, 1, 0)
     }
 
     /// See [`Psync::Derived`].
@@ -72,6 +89,7 @@ setters! {
     Effects;
     psync: Psync,
     region: Region,
+    merge: Merge,
     lost: Repeat,
     split: Split,
     events: Events,
@@ -109,6 +127,58 @@ pub(crate) enum Psync {
     WholeValue,
 }
 
+/// What becomes of a write if another active-active region has concurrently written the same key or member (R207).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Merge {
+    /// It takes effect together with the other write.
+    Combines,
+    /// The later write wins, and the other one is listed unless they are equal. With a condition such as NX, or after a read in its
+    /// script or transaction, it is [`Self::Conditional`].
+    Overwrites,
+    /// It depends on what it has read. The later write wins, and the other one is listed even if they are equal. Of two that take the
+    /// same key, member or element, the later is listed.
+    Conditional,
+    /// Only a key with one writer accepts it.
+    NeedsHome,
+    /// It changes keys only through the commands that it runs, if at all.
+    Indirect,
+}
+
+impl Command {
+    /// The merge rule of a write command. `None` for any other.
+    #[must_use]
+    pub fn merge_rule(&self) -> Option<Merge> {
+        let has_keys =
+            !self.keys.is_empty() || matches!(self.effects.change, Change::FlushDb | Change::FlushAll);
+        self.is_write().then(|| match self.effects.merge {
+            _ if self.has(Props::NEEDS_HOME) || self.has(Props::CHECKS_TOKEN) => Merge::NeedsHome,
+            _ if !has_keys || self.flags.contains(Flags::READONLY) => Merge::Indirect,
+            merge => merge,
+        })
+    }
+}
+
+impl Effects {
+    /// The position of an option.
+    pub(crate) fn option_at(&self, args: &[&[u8]], is_wanted: impl Fn(&[u8]) -> bool) -> Option<usize> {
+        let after_pairs =
+            |count: &[u8]| Some(2 + 2 * usize::try_from(parse_i64(count)?).ok()?.min(args.len()));
+        let mut at = match self.options {
+            Options::From(at) => at,
+            Options::AfterPairs => after_pairs(args[1])?,
+            Options::None | Options::Implied(_) => return None,
+        };
+        loop {
+            at += match &args.get(at)?.to_ascii_uppercase()[..] {
+                word if is_wanted(word) => return Some(at),
+                b"FIELDS" => after_pairs(args.get(at + 1)?)?,
+                b"IFEQ" | b"IFNE" | b"IFDEQ" | b"IFDNE" => 2,
+                _ => 1,
+            };
+        }
+    }
+}
+
 /// How the operations for other active-active regions are found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Region {
@@ -123,6 +193,12 @@ pub(crate) enum Region {
     Increments(Op, usize, usize),
     /// It changes only members that it names, perhaps under a condition.
     Members,
+    /// Like `Writes`, with this distance, for the members that follow FIELDS or MEMBERS and their number.
+    Counted(usize),
+    /// GEOADD.
+    Positions,
+    /// ZADD with GT or LT. The members that it has changed are written with this operation.
+    Extreme(Op),
     /// It removes adjacent members of a sorted set, and may add them to another.
     Ranks,
     /// SPOP.

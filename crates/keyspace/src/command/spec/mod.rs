@@ -11,6 +11,7 @@ pub(super) mod variable_flags;
 use quorate_data::error::CommandError;
 use quorate_data::level::{Behaviour, NEWEST, behaviour};
 
+pub use self::effects::Merge;
 pub(crate) use self::effects::*;
 pub use self::{docs::*, flags::*, keys::*, props::*};
 use super::invoke::context::{ReadCtx, WriteCtx};

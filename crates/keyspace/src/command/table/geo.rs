@@ -5,6 +5,8 @@ use crate::command::types::geo;
 
 const GEO: Family = Family::new(Group::Geo, categories!(GEO), props!(OWN_KEYS_ONLY));
 
+const ADD: Effects =
+    Effects::MEMBERS.lost(Repeat::Verbatim).region(Region::Positions).merge(Merge::Overwrites);
 const RADIUS: Effects = Effects::store(&[("georadiusstore", NotifyFlags::SORTED_SET)]);
 const SEARCH: Effects = Effects::store(&[("geosearchstore", NotifyFlags::SORTED_SET)]);
 
@@ -50,7 +52,7 @@ const fn stored_after<const OPTIONS: usize, const DISTANCES: bool>(word: &'stati
 }
 
 pub(super) static COMMANDS: &[Command] = &[
-    write(GEO, "geoadd", -5, flags!(WRITE DENYOOM), Effects::MEMBERS.lost(Repeat::Verbatim), geo::geoadd)
+    write(GEO, "geoadd", -5, flags!(WRITE DENYOOM), ADD, geo::geoadd)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("3.2.0")
         .complexity("O(log(N)) for each member")

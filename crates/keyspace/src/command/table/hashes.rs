@@ -5,11 +5,19 @@ use crate::command::types::hashes;
 
 const HASH: Family = Family::new(Group::Hash, categories!(HASH), props!(OWN_KEYS_ONLY));
 
-const SET: Effects = Effects::verbatim(Region::Writes(2, 2)).change(Change::SetFields).members(2, 2, 0);
-const SET_NEW: Effects = SET.region(Region::Members).change(Change::SetFieldIfMissing);
-const INCR: Effects = SET.region(Region::Increments(Op::HIncrBy, 2, 3)).change(Change::IncrementField);
-const INCR_FLOAT: Effects =
-    SET.psync(Psync::Members).region(Region::Increments(Op::HIncrByFloat, 2, 3)).change(Change::Accumulate);
+const SET: Effects = Effects::verbatim(Region::Writes(2, 2))
+    .change(Change::SetFields)
+    .members(2, 2, 0)
+    .merge(Merge::Overwrites);
+const SET_NEW: Effects =
+    SET.region(Region::Members).change(Change::SetFieldIfMissing).merge(Merge::Conditional);
+const INCR: Effects =
+    SET.region(Region::Increments(Op::HIncrBy, 2, 3)).change(Change::IncrementField).merge(Merge::Combines);
+const INCR_FLOAT: Effects = SET
+    .psync(Psync::Members)
+    .region(Region::Increments(Op::HIncrByFloat, 2, 3))
+    .change(Change::Accumulate)
+    .merge(Merge::Combines);
 
 pub(super) static COMMANDS: &[Command] = &[
     write(HASH, "hdel", -3, flags!(WRITE FAST), Effects::removal(Op::HDel), hashes::hdel)

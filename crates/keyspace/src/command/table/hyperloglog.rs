@@ -5,7 +5,8 @@ use crate::command::types::hyperloglog;
 
 const HYPERLOGLOG: Family = Family::new(Group::Hyperloglog, categories!(HYPERLOGLOG), props!(OWN_KEYS_ONLY));
 
-const ADD: Effects = Effects::verbatim(Region::Verbatim(Op::PfAdd)).change(Change::Accumulate);
+const ADD: Effects =
+    Effects::verbatim(Region::Verbatim(Op::PfAdd)).change(Change::Accumulate).merge(Merge::Combines);
 const MERGE: Effects = Effects::derived(&[("pfadd", NotifyFlags::STRING)]).change(Change::Union);
 
 pub(super) static COMMANDS: &[Command] = &[

@@ -9,7 +9,7 @@ use crate::command::types::blocking;
 const GENERIC: Family = Family::new(Group::Generic, categories!(KEYSPACE), props!());
 const SERVER: Family = Family::new(Group::Server, categories!(), props!());
 
-const DELETE: Effects = Effects::VALUE.region(Region::Delete).split(Split::Keys);
+const DELETE: Effects = Effects::VALUE.region(Region::Delete).split(Split::Keys).merge(Merge::Overwrites);
 const EXPIRE: Effects = Effects::EXPIRY.options(Options::From(3));
 const COPY: Effects =
     Effects::derived(&[("copy_to", NotifyFlags::GENERIC)]).change(Change::Create).options(Options::From(3));

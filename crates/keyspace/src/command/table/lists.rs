@@ -7,8 +7,10 @@ const LIST: Family = Family::new(Group::List, categories!(LIST), props!(OWN_KEYS
 
 const EDIT: Effects = Effects::verbatim(Region::List);
 const REMOVE: Effects = EDIT.change(Change::RemoveElements).members(2, 2, 1);
-const INSERT: Effects = Effects::verbatim(Region::Verbatim(Op::LInsert)).change(Change::Accumulate);
-const PUSH_FRONT: Effects = Effects::verbatim(Region::Verbatim(Op::LPush)).change(Change::Push);
+const INSERT: Effects =
+    Effects::verbatim(Region::Verbatim(Op::LInsert)).change(Change::Accumulate).merge(Merge::Combines);
+const PUSH_FRONT: Effects =
+    Effects::verbatim(Region::Verbatim(Op::LPush)).change(Change::Push).merge(Merge::Combines);
 const PUSH_BACK: Effects = PUSH_FRONT.region(Region::Verbatim(Op::RPush));
 const POP: Effects = EDIT.lost(Repeat::Elements);
 const POP_ANY: Effects = POP.psync(Psync::Pop).split(Split::Pop);
@@ -165,7 +167,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(N/128) in the distance to the nearer end")
         .summary("Replaces the element at an index of a list.")
         .arguments(&[key("key", 0), arg("index", "integer"), arg("element", "string")]),
-    write(LIST, "ltrim", 4, flags!(WRITE), EDIT.change(Change::Trim), lists::ltrim)
+    write(LIST, "ltrim", 4, flags!(WRITE), EDIT.change(Change::Trim).merge(Merge::Combines), lists::ltrim)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .complexity("O(N) in the number of elements dropped")
         .summary("Drops the elements outside of a range of indices.")

@@ -7,9 +7,12 @@ const HASH: Family = Family::new(Group::Hash, categories!(HASH), props!(OWN_KEYS
 const SET: Family = Family::new(Group::Set, categories!(SET), props!(OWN_KEYS_ONLY));
 const SORTEDSET: Family = Family::new(Group::SortedSet, categories!(SORTEDSET), props!(OWN_KEYS_ONLY));
 
-const EXPIRE: Effects = Effects::MEMBERS.change(Change::ExpireMembers);
+const EXPIRE: Effects = Effects::MEMBERS.change(Change::ExpireMembers).merge(Merge::Overwrites);
 const TAKE: Effects = Effects::MEMBERS.options(Options::Implied("GET"));
-const SET_IF: Effects = Effects::MEMBERS.options(Options::From(2));
+const ADD: Effects = Effects::MEMBERS.region(Region::Counted(1)).merge(Merge::Overwrites);
+const PERSIST: Effects = Effects::MEMBERS.merge(Merge::Overwrites);
+const SET_IF: Effects =
+    Effects::MEMBERS.region(Region::Counted(2)).options(Options::From(2)).merge(Merge::Overwrites);
 
 const FIELDS: Argument =
     block("fields", &[arg("numfields", "integer"), arg("field", "string").multiple()]).after("FIELDS");
@@ -84,7 +87,7 @@ macro_rules! ttl_commands {
                 .tips($tips)
                 .arguments(&[key("key", 0), $list])
                 .note(note!($type, $like_get)),)+
-            ttl_command(write($type, concat!($letter, "persist"), -5, flags!(WRITE FAST), Effects::MEMBERS,
+            ttl_command(write($type, concat!($letter, "persist"), -5, flags!(WRITE FAST), PERSIST,
                 |ctx, reply| member_ttl::persist(ctx, reply, &member_ttl::$type)))
                 .summary(concat!("Keeps ", $what, " from expiring."))
                 .arguments(&[key("key", 0), $list])
@@ -142,7 +145,7 @@ pub(super) static WITH_VALUES: &[Command] = &[
             .after("FIELDS"),
         ])
         .note("From Redis 8.0."),
-    write(SET, "saddex", -5, flags!(WRITE DENYOOM FAST), Effects::MEMBERS, member_ttl::saddex)
+    write(SET, "saddex", -5, flags!(WRITE DENYOOM FAST), ADD, member_ttl::saddex)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("8.12.0")

@@ -9,7 +9,7 @@ const SERVER: Family = Family::new(Group::Server, categories!(), props!());
 const COMMAND: Family = Family::new(Group::Server, categories!(CONNECTION), props!(WHILE_LOADING));
 const QUORATE: Family = Family::new(Group::Cluster, categories!(), props!(IGNORES_PAUSE));
 
-const DATABASES: Effects = Effects::VALUE.split(Split::AllShards(|_| false));
+const DATABASES: Effects = Effects::VALUE.split(Split::AllShards(|_| false)).merge(Merge::Overwrites);
 
 const FLUSH: &str = "ASYNC and SYNC behave the same: memory is freed incrementally. \
      [SLOTS](quorate-commands.md#flushall-flushdb) limits it to some slots.";

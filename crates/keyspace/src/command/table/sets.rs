@@ -5,7 +5,7 @@ use crate::command::types::sets;
 
 const SET: Family = Family::new(Group::Set, categories!(SET), props!(OWN_KEYS_ONLY));
 
-const ADD: Effects = Effects::verbatim(Region::Writes(2, 1)).members(2, 1, 0);
+const ADD: Effects = Effects::verbatim(Region::Writes(2, 1)).members(2, 1, 0).merge(Merge::Overwrites);
 const POP: Effects = Effects::new(Psync::Pick, Region::Pick, Repeat::Elements);
 const MOVE: Effects =
     Effects::MEMBERS.psync(Psync::Verbatim).change(Change::MoveMember).members(3, 1, 0).split(Split::Move);

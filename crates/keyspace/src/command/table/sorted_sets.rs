@@ -6,13 +6,20 @@ use crate::command::types::{blocking, sorted_sets};
 
 const ZSET: Family = Family::new(Group::SortedSet, categories!(SORTEDSET), props!(OWN_KEYS_ONLY));
 
-const ADD: Effects = Effects::MEMBERS.lost(Repeat::Verbatim).change(Change::SetScores).members(2, 2, 1);
-const INCR: Effects = ADD.region(Region::Increments(Op::ZIncrBy, 3, 2)).change(Change::Accumulate);
-const REMOVE: Effects = Effects::new(Psync::Ranks, Region::Ranks, Repeat::Elements);
+const ADD: Effects = Effects::MEMBERS
+    .lost(Repeat::Verbatim)
+    .change(Change::SetScores)
+    .members(2, 2, 1)
+    .merge(Merge::Overwrites);
+const INCR: Effects =
+    ADD.region(Region::Increments(Op::ZIncrBy, 3, 2)).change(Change::Accumulate).merge(Merge::Combines);
+const TAKE: Effects = Effects::new(Psync::Ranks, Region::Ranks, Repeat::Elements);
+const REMOVE: Effects = TAKE.merge(Merge::Overwrites);
 const REMOVE_SCORES: Effects = REMOVE.change(Change::RemoveScores);
 const REMOVE_RANKS: Effects = REMOVE.psync(Psync::Verbatim);
-const MOVE: Effects = REMOVE.psync(Psync::MoveRange);
-const POP: Effects = REMOVE.psync(Psync::Pop).split(Split::Pop).ends(Ends::Keyword);
+const POP_RANKS: Effects = TAKE.psync(Psync::Verbatim);
+const MOVE: Effects = TAKE.psync(Psync::MoveRange);
+const POP: Effects = TAKE.psync(Psync::Pop).split(Split::Pop).ends(Ends::Keyword);
 const POP_MIN: Effects = POP.ends(Ends::Front);
 const POP_MAX: Effects = POP.ends(Ends::Back);
 const DIFFERENCE: Effects = Effects::derived(&[("zdiffstore", NotifyFlags::SORTED_SET)]);
@@ -219,13 +226,13 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(M*log(N)) for M members asked for")
         .summary("Returns the scores of members.")
         .arguments(&[key("key", 0), arg("member", "string").multiple()]),
-    write(ZSET, "zpopmax", -2, flags!(WRITE FAST), REMOVE_RANKS, sorted_sets::zpopmax)
+    write(ZSET, "zpopmax", -2, flags!(WRITE FAST), POP_RANKS, sorted_sets::zpopmax)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
         .since("5.0.0")
         .complexity("O(log(N)) for each member taken")
         .summary("Takes the members with the highest scores.")
         .arguments(&[key("key", 0), arg("count", "integer").optional()]),
-    write(ZSET, "zpopmin", -2, flags!(WRITE FAST), REMOVE_RANKS, sorted_sets::zpopmin)
+    write(ZSET, "zpopmin", -2, flags!(WRITE FAST), POP_RANKS, sorted_sets::zpopmin)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
         .since("5.0.0")
         .complexity("O(log(N)) for each member taken")

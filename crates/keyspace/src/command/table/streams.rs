@@ -6,9 +6,10 @@ use crate::command::types::streams::{self, claim, config, delete, groups, info, 
 
 const STREAM: Family = Family::new(Group::Stream, categories!(STREAM), props!());
 
-const EDIT: Effects = Effects::VALUE.lost(Repeat::Stream);
+const EDIT: Effects = Effects::VALUE.lost(Repeat::Stream).merge(Merge::Combines);
 const DELIVER: Effects = EDIT.change(Change::Deliver).split(Split::Streams);
-const CONFIGURE: Effects = EDIT.lost(Repeat::Verbatim).change(Change::ConfigureStream);
+const CONFIGURE: Effects =
+    EDIT.lost(Repeat::Verbatim).change(Change::ConfigureStream).merge(Merge::Conditional);
 
 const OWN_SUBSCRIBERS: &str =
     "Quorate extension: see [durable subscribers](../guides/durable-subscriptions.md).";

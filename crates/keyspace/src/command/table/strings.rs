@@ -10,15 +10,18 @@ const STRING: Family = Family::new(Group::String, categories!(STRING), props!(OW
 
 const APPEND: Effects = Effects::verbatim(Region::Verbatim(Op::Append))
     .change(Change::Append)
-    .events(&[("append", NotifyFlags::STRING)]);
-const PATCH: Effects = Effects::verbatim(Region::Verbatim(Op::SetRange)).change(Change::Patch);
-const INCR: Effects = Effects::verbatim(Region::Step).change(Change::Increment);
+    .events(&[("append", NotifyFlags::STRING)])
+    .merge(Merge::Combines);
+const PATCH: Effects =
+    Effects::verbatim(Region::Verbatim(Op::SetRange)).change(Change::Patch).merge(Merge::Overwrites);
+const INCR: Effects = Effects::verbatim(Region::Step).change(Change::Increment).merge(Merge::Combines);
 const DECR: Effects = INCR.change(Change::Accumulate);
 const INCR_BY: Effects = INCR.region(Region::Verbatim(Op::IncrBy));
 const INCR_FLOAT: Effects = DECR.psync(Psync::WholeValue).region(Region::Verbatim(Op::IncrByFloat));
-const INCR_BOUNDED: Effects = Effects::VALUE.region(Region::Counter).change(Change::BoundedIncrement);
-const SET: Effects = Effects::VALUE.change(Change::Set);
-const SET_MANY: Effects = Effects::VALUE.events(&[("set", NotifyFlags::STRING)]);
+const INCR_BOUNDED: Effects =
+    Effects::VALUE.region(Region::Counter).change(Change::BoundedIncrement).merge(Merge::Combines);
+const SET: Effects = Effects::VALUE.change(Change::Set).merge(Merge::Overwrites);
+const SET_MANY: Effects = Effects::VALUE.events(&[("set", NotifyFlags::STRING)]).merge(Merge::Overwrites);
 const SET_MANY_IF: Effects = SET_MANY.change(Change::SetMany).options(Options::AfterPairs);
 const REPLACE: Effects = Effects::VALUE.options(Options::Implied("GET"));
 const DELETE_IF: Effects = Effects::VALUE.options(Options::From(2));
@@ -238,13 +241,20 @@ pub(super) static COMMANDS: &[Command] = &[
             TIME_OR_KEEP,
         ])
         .note("From Redis 8.4."),
-    write(STRING, "msetnx", -3, flags!(WRITE DENYOOM), SET_MANY.change(Change::Create), strings::msetnx)
-        .keys(&[range(1, -1, 2, key_flags!(OW INSERT))])
-        .since("1.0.1")
-        .complexity("O(N) in the number of keys")
-        .summary("Gives several keys string values if none of them exists.")
-        .tips(&["request_policy:multi_shard", "response_policy:agg_min"])
-        .arguments(&[block("key_value", &[key("key", 0), arg("value", "string")]).multiple()]),
+    write(
+        STRING,
+        "msetnx",
+        -3,
+        flags!(WRITE DENYOOM),
+        SET_MANY.change(Change::Create).merge(Merge::Conditional),
+        strings::msetnx,
+    )
+    .keys(&[range(1, -1, 2, key_flags!(OW INSERT))])
+    .since("1.0.1")
+    .complexity("O(N) in the number of keys")
+    .summary("Gives several keys string values if none of them exists.")
+    .tips(&["request_policy:multi_shard", "response_policy:agg_min"])
+    .arguments(&[block("key_value", &[key("key", 0), arg("value", "string")]).multiple()]),
     write(STRING, "psetex", 4, flags!(WRITE DENYOOM), SET, strings::psetex)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])
         .since("2.6.0")
@@ -281,10 +291,17 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("2.0.0")
         .summary("Gives a key a string value that expires in so many seconds.")
         .arguments(&[key("key", 0), arg("seconds", "integer"), arg("value", "string")]),
-    write(STRING, "setnx", 3, flags!(WRITE DENYOOM FAST), SET.change(Change::SetIfMissing), strings::setnx)
-        .keys(&[range(1, 0, 1, key_flags!(OW INSERT))])
-        .summary("Gives a key a string value if it does not exist.")
-        .arguments(&[key("key", 0), arg("value", "string")]),
+    write(
+        STRING,
+        "setnx",
+        3,
+        flags!(WRITE DENYOOM FAST),
+        SET.change(Change::SetIfMissing).merge(Merge::Conditional),
+        strings::setnx,
+    )
+    .keys(&[range(1, 0, 1, key_flags!(OW INSERT))])
+    .summary("Gives a key a string value if it does not exist.")
+    .arguments(&[key("key", 0), arg("value", "string")]),
     write(STRING, "setrange", 4, flags!(WRITE DENYOOM), PATCH, strings::setrange)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(HEAVY STORES_MUCH))

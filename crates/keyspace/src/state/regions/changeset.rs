@@ -137,8 +137,16 @@ impl Changeset {
         self.header.number
     }
 
-    pub(crate) fn checksum(&self) -> u64 {
+    /// The checksum of its bytes, which cover that of its predecessor.
+    #[must_use]
+    pub fn checksum(&self) -> u64 {
         self.bytes.last_chunk().map_or(0, |checksum| u64::from_le_bytes(*checksum))
+    }
+
+    /// The checksum of the preceding changeset of its region.
+    #[must_use]
+    pub fn previous(&self) -> u64 {
+        self.header.previous
     }
 
     pub(crate) fn body(&self) -> &[u8] {

@@ -1,6 +1,7 @@
 //! Effects: what a write has done to one key, in a form that any region can run on any value.
 //!
-//! An effect is its operation (1 byte), the key's expiry time after the write, and byte strings as arguments.
+//! An effect is its operation (1 byte), the key's expiry time after the write, and byte strings as arguments. The highest bit of the
+//! operation is [`CONDITIONAL`].
 
 use std::sync::Arc;
 
@@ -11,6 +12,7 @@ use quorate_data::small_bytes::SmallBytes;
 use quorate_data::types::stream::StreamId;
 use quorate_data::value::Value;
 use quorate_data::varint::{put_bytes, put_varint, take_bytes, take_varint};
+use quorate_inject::{Bug, is_injected};
 use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
@@ -61,7 +63,7 @@ ops! {
     MemberTtl "hpexpireat" GENERIC,
     LPush "lpush" LIST,
     RPush "rpush" LIST,
-    /// The next four name the elements that they have removed from that end (R164).
+    /// The next four name the elements that they have removed from that end (R164). Only cluster version 7 writes them.
     LPop "lpop" LIST,
     RPop "rpop" LIST,
     LTrim "ltrim" LIST,
@@ -83,6 +85,38 @@ ops! {
     XGroups "xgroup" STREAM,
     /// The change of a job queue.
     Queue "qset" GENERIC,
+    /// Like `Del`, but no client has asked for it. It and the following ones exist from cluster version 8 on.
+    Evict "del" GENERIC,
+    /// The next two are like `ZAdd`, but only raise or lower an existing score.
+    ZMax "zadd" SORTED_SET,
+    ZMin "zadd" SORTED_SET,
+    /// The next two name the elements of a pop, which are at or near that end (R164).
+    PopFront "lpop" LIST,
+    PopBack "rpop" LIST,
+    /// The next two name the elements of a trim, which must be at that end.
+    TrimFront "ltrim" LIST,
+    TrimBack "ltrim" LIST,
+    /// The start and the stop of an LTRIM that limits the length: `0 n` or `-n -1`.
+    Cap "ltrim" LIST,
+    /// The number of removed elements, negative from the back, and the element.
+    LRem "lrem" LIST,
+    /// LSET of a shared list: the index, the new element, the old one, and the length.
+    LReplace "lset" LIST,
+}
+
+/// The write depends on what it has read, so it conflicts with a concurrent write even if their effects are equal (R207).
+pub(crate) const CONDITIONAL: u8 = 0x80;
+
+impl Op {
+    /// Whether it leaves nothing of the earlier value.
+    pub(crate) fn is_whole(self) -> bool {
+        matches!(self, Self::Put | Self::Del | Self::Evict)
+    }
+
+    /// Whether a client has deleted a key or a member with it.
+    pub(crate) fn is_deletion(self) -> bool {
+        matches!(self, Self::Del | Self::HDel | Self::SRem | Self::ZRem)
+    }
 }
 
 /// The changeset of an effect.
@@ -106,9 +140,9 @@ pub(crate) struct Effect {
 pub(crate) type Args<'a> = SmallVec<[&'a [u8]; 4]>;
 
 /// Encodes an effect. `scratch` saves an allocation.
-pub(crate) fn encode(scratch: &mut Vec<u8>, op: Op, expiry_ms: u64, args: &[&[u8]]) -> SmallBytes {
+pub(crate) fn encode(scratch: &mut Vec<u8>, code: u8, expiry_ms: u64, args: &[&[u8]]) -> SmallBytes {
     scratch.clear();
-    scratch.push(op as u8);
+    scratch.push(code);
     put_varint(scratch, expiry_ms);
     args.iter().for_each(|arg| put_bytes(scratch, arg));
     SmallBytes::new(scratch)
@@ -130,7 +164,22 @@ pub(crate) fn dump(value: &Value) -> Option<Vec<u8>> {
 
 impl Effect {
     fn row(&self) -> &'static (Op, &'static str, NotifyFlags) {
-        self.bytes.as_bytes().first().and_then(|code| OPS.get(usize::from(*code))).unwrap_or(&OPS[0])
+        let code = self.bytes.as_bytes().first().map_or(0, |code| code & !CONDITIONAL);
+        OPS.get(usize::from(code)).unwrap_or(&OPS[0])
+    }
+
+    /// See [`CONDITIONAL`].
+    pub(crate) fn is_conditional(&self) -> bool {
+        self.bytes.as_bytes().first().is_some_and(|code| code & CONDITIONAL != 0)
+            && !is_injected(Bug::EqualWritesUnlisted)
+    }
+
+    /// Whether it competes with an earlier effect on the same place: it had not seen that, and does not merely repeat it.
+    pub(crate) fn contests(&self, earlier: &Self) -> bool {
+        let is_equal = || {
+            self.op() == earlier.op() && self.bytes.as_bytes().get(1..) == earlier.bytes.as_bytes().get(1..)
+        };
+        !self.saw(earlier) && (self.is_conditional() || !is_equal())
     }
 
     pub(crate) fn op(&self) -> Op {
@@ -173,8 +222,23 @@ impl Effect {
             (Op::Put, ..) if is_string() => Some((NotifyFlags::STRING, "set")),
             (Op::Ttl, _, class) if self.parse().0 == 0 => Some((class, "persist")),
             (Op::ZIncrBy, _, class) => Some((class, "zincr")),
+            (Op::Evict, ..) => Some((NotifyFlags::EVICTED, "evicted")),
             (_, event, class) => Some((class, event)),
         }
+    }
+
+    /// Commands that repeat the effect on a list, a string or a key. Unlike [`Self::command_line`], a server accepts all of them.
+    pub(crate) fn executable_lines(&self, key: &[u8], rules: &EncodingRules) -> Vec<Vec<Vec<u8>>> {
+        let count: &[u8] = match self.op() {
+            Op::LPop | Op::LTrim | Op::PopFront | Op::TrimFront => b"1",
+            Op::RPop | Op::RTrim | Op::PopBack | Op::TrimBack => b"-1",
+            _ => return vec![self.command_line(key, rules)],
+        };
+        self.parse()
+            .1
+            .iter()
+            .map(|element| [b"LREM", key, count, element].map(<[u8]>::to_vec).into())
+            .collect()
     }
 
     /// The effect as a command line, for people. Pops and trims are followed by the elements that they have removed.
@@ -207,6 +271,9 @@ impl Effect {
             (Op::HSet | Op::HIncrBy | Op::HIncrByFloat, [field, value, _]) => line(name, &[field, value]),
             (Op::SAdd, [member, ..]) => line(name, &[member]),
             (Op::ZAdd | Op::ZIncrBy, [member, score, _]) => line(name, &[score, member]),
+            (Op::ZMax, [member, score, _]) => line(name, &[b"GT", score, member]),
+            (Op::ZMin, [member, score, _]) => line(name, &[b"LT", score, member]),
+            (Op::LReplace, [index, element, ..]) => line(name, &[index, element]),
             (Op::MemberTtl, [member, _, b"0"]) => line("hpersist", &[b"FIELDS", b"1", member]),
             (Op::MemberTtl, [member, _, ms]) => line(name, &[ms, b"FIELDS", b"1", member]),
             (Op::XAdd | Op::XProducer, [id, rest @ ..]) => line(name, &[&[&id_text(id)[..]], rest].concat()),

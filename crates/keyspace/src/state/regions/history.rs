@@ -7,30 +7,31 @@
 use std::sync::Arc;
 
 use quorate_data::encodings::EncodingRules;
-use quorate_data::number::{I64_TEXT_BYTES_MAX, format_f64};
-use quorate_data::value::{Parts, Value};
 use quorate_inject::{Bug, is_injected};
 use quorate_memory::size;
 use smallvec::SmallVec;
 
 use super::bases::Bases;
-use super::conflicts::{Conflict, Conflicts, LostValue, Reason};
-use super::effect::{Effect, Op, dump, number};
-use super::marks::{Mark, Marks, Place, until};
+use super::conflicts::Conflicts;
+use super::effect::Effect;
+use super::marks::Marks;
 use super::progress::Progress;
-use super::run::{Stored, expire, fits, only_removes, run};
+use super::run::{Stored, expire, run};
 use crate::state::key::Key;
+use crate::state::keyspace::is_past;
 use crate::state::retention::measure::is_large;
 
-const BUCKET_BITS: u32 = 12;
-pub(crate) const BUCKETS: usize = 1 << BUCKET_BITS;
-/// A sweep visits this many keys, and two more for each effect since the last sweep.
-const SWEEP_KEYS_MIN: u64 = 8192;
+/// Sweeps and installs advance by ranges of hashes, of which there are this many.
+pub(crate) const RANGES: usize = 1 << 12;
+/// A range has one bucket at first, and this many from `SPLIT_LEN` histories on. The first change of a bucket after
+/// a snapshot copies it, and one exchange may change all. The layout is not replicated.
+const BUCKETS_PER_RANGE_MAX: usize = 8;
+const SPLIT_LEN: usize = 160_000;
 /// The approximate memory of an effect and of a history, without their byte strings.
 const EFFECT_BYTES: u64 = 128;
-const HISTORY_BYTES: usize = 200;
-/// A conflict keeps an overwritten collection of up to this many fields and bytes.
-const LOST_COLLECTION_MAX: (usize, usize) = (4096, 1 << 20);
+pub(crate) const HISTORY_BYTES: usize = 200;
+/// A rebuild remembers for this long that a key was deleted which did not exist at the checkpoint.
+const DELETION_MS: u64 = 10_000;
 
 /// A key with its database and its hash.
 #[derive(Clone, Copy)]
@@ -53,7 +54,9 @@ pub(crate) enum Lag {
 pub(crate) struct Fold<'a> {
     pub(crate) progress: &'a Progress,
     pub(crate) rules: &'a EncodingRules,
-    conflicts: &'a mut Conflicts,
+    pub(super) conflicts: &'a mut Conflicts,
+    /// See [`super::Regions::follows_merge_rules`].
+    pub(super) follows_merge_rules: bool,
     bases: &'a mut Bases,
     /// The number and the bytes of the effects that were added, and the bytes of those that were folded.
     added: (u64, u64),
@@ -66,11 +69,12 @@ impl<'a> Fold<'a> {
         rules: &'a EncodingRules,
         conflicts: &'a mut Conflicts,
         bases: &'a mut Bases,
+        follows_merge_rules: bool,
     ) -> Self {
-        Self { progress, rules, conflicts, bases, added: (0, 0), folded_bytes: 0 }
+        Self { progress, rules, conflicts, follows_merge_rules, bases, added: (0, 0), folded_bytes: 0 }
     }
 
-    fn discard(&mut self, stored: Option<Stored>) {
+    pub(super) fn discard(&mut self, stored: Option<Stored>) {
         self.bases.garbage.extend(stored.map(|stored| stored.value).filter(is_large));
     }
 }
@@ -111,6 +115,10 @@ impl KeyHistory {
         }
     }
 
+    pub(crate) fn id(&self, hash: u64) -> KeyId<'_> {
+        KeyId { hash, db: self.db, key: self.key.as_bytes() }
+    }
+
     /// Sets the first base.
     pub(crate) fn with_base(mut self, base: Option<Stored>) -> Self {
         self.base = base;
@@ -149,7 +157,7 @@ impl KeyHistory {
     /// Drops the effects that have the changeset and the time of `next`, if that replaces the whole value and they take `bytes_min`. No
     /// effect of another region can come between them. Returns whether it has dropped them.
     pub(crate) fn drop_superseded(&mut self, next: &Effect, bytes_min: usize, fold: &mut Fold<'_>) -> bool {
-        if !matches!(next.op(), Op::Put | Op::Del) || self.lag != Lag::Effects(0) {
+        if !next.op().is_whole() || self.lag != Lag::Effects(0) {
             return false;
         }
         let is_superseded = |effect: &Effect| {
@@ -191,30 +199,36 @@ impl KeyHistory {
         }
     }
 
-    /// Returns the value that clients must see at `now_ms`, and ends the lag. `current` is the value that they see.
+    /// Returns the value that clients must see at `now_ms`, and ends the lag. `current` is the value that they see. The flag tells
+    /// whether the last effects have turned one into the other, each in order and without a failure or an expiry.
     pub(crate) fn catch_up(
         &mut self,
         current: impl FnOnce() -> Option<Stored>,
         now_ms: u64,
         rules: &EncodingRules,
-    ) -> Option<Stored> {
-        let (mut value, first) = match std::mem::replace(&mut self.lag, Lag::Effects(0)) {
-            Lag::Effects(count) => (current(), self.effects.len().saturating_sub(count)),
+    ) -> (Option<Stored>, bool) {
+        let (mut value, first, mut is_exact) = match std::mem::replace(&mut self.lag, Lag::Effects(0)) {
+            Lag::Effects(count) => (current(), self.effects.len().saturating_sub(count), true),
             Lag::Replay => {
                 self.sort();
                 // Nothing before the last whole value matters.
-                let last_whole =
-                    self.effects.iter().rposition(|effect| matches!(effect.op(), Op::Put | Op::Del));
-                (self.base.clone(), last_whole.unwrap_or(0))
+                let last_whole = self.effects.iter().rposition(|effect| effect.op().is_whole());
+                (self.base.clone(), last_whole.unwrap_or(0), false)
             }
         };
         for effect in &self.effects[first..] {
-            run(&mut value, effect, rules);
+            is_exact &= !expire(&mut value, effect.time_ms, rules) & run(&mut value, effect, rules);
         }
         if expire(&mut value, now_ms, rules) {
-            self.expired_ms = now_ms;
+            (self.expired_ms, is_exact) = (now_ms, false);
         }
-        value
+        (value, is_exact)
+    }
+
+    /// What [`Self::catch_up`] would return for [`Lag::Replay`].
+    pub(crate) fn replayed(&self, now_ms: u64, rules: &EncodingRules) -> Option<Stored> {
+        let (key, base, effects) = (self.key.clone(), self.base.clone(), self.effects.clone());
+        Self { key, base, effects, marks: None, lag: Lag::Replay, ..*self }.catch_up(|| None, now_ms, rules).0
     }
 
     fn fold(&mut self, fold: &mut Fold<'_>) {
@@ -239,76 +253,6 @@ impl KeyHistory {
         self.marks.take_if(|marks| marks.is_empty());
     }
 
-    /// Runs an effect on the base, lists the conflicts that it causes, and leaves its mark.
-    fn fold_one(&mut self, effect: Effect, fold: &mut Fold<'_>) {
-        expire(&mut self.base, effect.time_ms, fold.rules);
-        let (op, (expiry_ms, args)) = (effect.op(), effect.parse());
-        let place = Place::of(op, &args);
-        let (db, key, rules) = (self.db, &self.key, fold.rules);
-        let mut list = |reason, loser: &Effect, writes, value, winner: Option<&Effect>| {
-            let (key, loser, winner) = (key.clone(), loser.clone(), winner.cloned());
-            let is_unlisted = match reason {
-                Reason::Expires => is_injected(Bug::ShortenedWriteUnlisted),
-                Reason::Refused => is_injected(Bug::RefusedEffectUnlisted),
-                _ => false,
-            };
-            if !is_unlisted {
-                fold.conflicts.add(Conflict { db, key, reason, loser, writes, value, winner });
-            }
-        };
-        match (&self.base, &mut self.marks) {
-            (Some(Stored { value, .. }), Some(marks)) if fits(op, value) => {
-                let is_concurrent = |mark: &Mark| !effect.saw(&mark.last) && mark.last.bytes != effect.bytes;
-                let mut lose =
-                    |reason, mark: &Mark, value| list(reason, &mark.last, mark.writes, value, Some(&effect));
-                if replaces(op) {
-                    marks.replace(op, &place, |mark| {
-                        if let Some(lost) =
-                            is_concurrent(mark).then(|| lost_value(&mark.last, value, rules)).flatten()
-                        {
-                            lose(Reason::Overwritten, mark, lost);
-                        }
-                    });
-                }
-                let mut shortened = |mark: &Mark| {
-                    if is_concurrent(mark) {
-                        lose(Reason::Expires, mark, LostValue::None);
-                    }
-                };
-                match (op, &place) {
-                    (Op::Ttl, _) => marks.shorten(until(expiry_ms), shortened),
-                    (Op::MemberTtl, Place::Member(member)) => {
-                        let is_shorter =
-                            |mark: &&Mark| until(number(&args, 2)) < until(number(&mark.last.parse().1, 2));
-                        marks.of_member(member).iter().filter(is_shorter).for_each(&mut shortened);
-                    }
-                    _ => {}
-                }
-            }
-            (None, marks) => *marks = None,
-            _ => {}
-        }
-        let old = self.base.take_if(|_| matches!(op, Op::Put | Op::Del));
-        let is_done = run(&mut self.base, &effect, rules);
-        let written = self.base.as_ref().filter(|_| is_done && !only_removes(op));
-        let is_cut_short = |base: &Stored| {
-            let member_ms = |member| until(base.value.expiry_of(member).unwrap_or(0));
-            until(base.expiry_ms) < until(expiry_ms)
-                || matches!(place, Place::Member(member) if member_ms(member) < until(number(&args, 2)))
-        };
-        if !is_done {
-            list(Reason::Refused, &effect, 1, LostValue::None, None);
-        } else if written.is_some_and(is_cut_short) {
-            list(Reason::Expires, &effect, 1, LostValue::None, None);
-        }
-        if let Some(base) = written {
-            let until_ms = until(base.expiry_ms);
-            drop(args);
-            self.marks.get_or_insert_default().add(Mark { last: effect, writes: 1, until_ms });
-        }
-        fold.discard(old);
-    }
-
     /// Whether no effect can arrive any more that needs the base.
     fn is_base_obsolete(&self, progress: &Progress) -> bool {
         self.marks.is_none()
@@ -317,14 +261,32 @@ impl KeyHistory {
     }
 
     /// Whether the history can go without being folded: it has only whole values of one region, which all regions have seen.
-    fn is_obsolete(&self, progress: &Progress) -> bool {
+    pub(crate) fn is_obsolete(&self, progress: &Progress) -> bool {
         let is_over = |effect: &Effect| {
             effect.time_ms < progress.point_ms
                 && effect.region() == self.effects[0].region()
-                && matches!(effect.op(), Op::Put | Op::Del)
+                && effect.op().is_whole()
                 && effect.is_in(&progress.stable)
         };
         self.is_base_obsolete(progress) && self.effects.iter().all(is_over)
+    }
+
+    /// Whether it only says that the key is missing.
+    fn is_blank(&self) -> bool {
+        self.base.is_none() && self.effects.is_empty() && self.marks.is_none()
+    }
+
+    /// In a rebuild: whether the key has expired or was deleted, and no conflict with that is still expected. `is_new`: it did not exist
+    /// at the checkpoint.
+    pub(crate) fn has_ended(&self, point_ms: u64, is_new: impl FnOnce() -> bool) -> bool {
+        self.effects.is_empty()
+            && match (&self.base, &self.marks) {
+                (Some(base), _) => is_past(base.expiry_ms, point_ms),
+                (None, None) => true,
+                (None, Some(marks)) => {
+                    marks.iter().all(|mark| mark.last.time_ms + DELETION_MS < point_ms) && is_new()
+                }
+            }
     }
 
     fn has_foldable(&self, progress: &Progress) -> bool {
@@ -337,35 +299,6 @@ impl KeyHistory {
     }
 }
 
-/// Whether an operation leaves nothing of earlier writes to its place.
-fn replaces(op: Op) -> bool {
-    use Op::*;
-    matches!(op, Put | Del | Ttl | SetRange | SetBits | HSet | SAdd | ZAdd | HDel | SRem | ZRem | MemberTtl)
-}
-
-/// What a value holds at the place of an effect. `None` if that member has expired.
-fn lost_value(effect: &Effect, value: &Value, rules: &EncodingRules) -> Option<LostValue> {
-    Some(match (Place::of(effect.op(), &effect.parse().1), value) {
-        (Place::Member(field), Value::Hash(hash)) => LostValue::Text(hash.get(rules, field)?.to_vec()),
-        (Place::Member(member), Value::SortedSet(set)) => {
-            LostValue::Text(format_f64(set.score(rules, member)?).into_bytes())
-        }
-        (Place::Member(member), _) => {
-            value.has_member(rules, member).then(|| LostValue::Text(member.to_vec()))?
-        }
-        (Place::Ttl | Place::Bits(_), _) => LostValue::None,
-        (Place::Value, value) => match value.parts() {
-            Parts::String(string) => LostValue::Text(string.bytes(&mut [0; I64_TEXT_BYTES_MAX]).to_vec()),
-            Parts::Collection(collection) => {
-                let (fields_max, bytes_max) = LOST_COLLECTION_MAX;
-                let is_small = collection.field_count() <= fields_max
-                    && collection.fields_from(0).map(|field| field.len()).sum::<usize>() <= bytes_max;
-                is_small.then(|| dump(value)).flatten().map_or(LostValue::None, LostValue::Dump)
-            }
-        },
-    })
-}
-
 /// The histories with the same leading bits of their hash, in order of hash, database and key.
 pub(crate) type Bucket = Vec<(u64, Arc<KeyHistory>)>;
 
@@ -374,16 +307,12 @@ pub(crate) type Bucket = Vec<(u64, Arc<KeyHistory>)>;
 pub(crate) struct Histories {
     /// Empty while there is no history.
     pub(crate) buckets: Vec<Option<Arc<Bucket>>>,
-    /// The bucket at which the next sweep starts, and the number of effects since the last sweep.
+    /// The range at which the next sweep starts, and the number of effects since the last sweep.
     pub(crate) sweep: (usize, u64),
     len: usize,
     unfolded_bytes: u64,
     /// The approximate memory without the effects; not replicated.
     other_bytes: usize,
-}
-
-fn bucket_of(hash: u64) -> usize {
-    (hash >> (u64::BITS - BUCKET_BITS)) as usize
 }
 
 fn search(bucket: &Bucket, id: KeyId<'_>) -> Result<usize, usize> {
@@ -407,13 +336,63 @@ impl Histories {
         self.other_bytes + self.unfolded_bytes as usize
     }
 
+    fn bucket_of(&self, hash: u64) -> usize {
+        ((u128::from(hash) * self.buckets.len() as u128) >> u64::BITS) as usize
+    }
+
+    fn buckets_of(&self, range: usize) -> std::ops::Range<usize> {
+        let count = self.buckets.len() / RANGES;
+        range * count..(range + 1) * count
+    }
+
+    /// The histories in one range of hashes.
+    pub(crate) fn in_range(&self, range: usize) -> impl Iterator<Item = &(u64, Arc<KeyHistory>)> {
+        self.buckets[self.buckets_of(range)].iter().flatten().flat_map(|bucket| bucket.iter())
+    }
+
+    fn grow(&mut self) {
+        let count = if self.buckets.is_empty() { RANGES } else { RANGES * BUCKETS_PER_RANGE_MAX };
+        let old = std::mem::replace(&mut self.buckets, vec![None; count]);
+        for entry in old.into_iter().flatten().flat_map(Arc::unwrap_or_clone) {
+            let at = self.bucket_of(entry.0);
+            Arc::make_mut(self.buckets[at].get_or_insert_default()).push(entry);
+        }
+    }
+
     pub(crate) fn contains(&self, id: KeyId<'_>) -> bool {
         self.get(id).is_some()
     }
 
-    pub(super) fn get(&self, id: KeyId<'_>) -> Option<&KeyHistory> {
-        let bucket = self.buckets.get(bucket_of(id.hash))?.as_deref()?;
+    pub(crate) fn get(&self, id: KeyId<'_>) -> Option<&KeyHistory> {
+        let bucket = self.buckets.get(self.bucket_of(id.hash))?.as_deref()?;
         Some(&bucket[search(bucket, id).ok()?].1)
+    }
+
+    /// The histories of a key in all databases.
+    pub(crate) fn of_name(&self, hash: u64, key: &[u8]) -> impl Iterator<Item = &KeyHistory> {
+        let bucket =
+            self.buckets.get(self.bucket_of(hash)).and_then(Option::as_deref).map_or(&[][..], Vec::as_slice);
+        let same = bucket[bucket.partition_point(|(other, _)| *other < hash)..].iter();
+        same.take_while(move |(other, _)| *other == hash)
+            .map(|(_, history)| &**history)
+            .filter(move |history| history.key.as_bytes() == key)
+    }
+
+    /// Whether the key has no history, or one that starts from a missing key and has nothing else.
+    pub(crate) fn is_blank(&self, id: KeyId<'_>) -> bool {
+        self.get(id).is_none_or(KeyHistory::is_blank)
+    }
+
+    /// Removes a history that only says that its key is missing.
+    pub(crate) fn remove_if_blank(&mut self, id: KeyId<'_>) {
+        let at = self.bucket_of(id.hash);
+        if let Some(Some(bucket)) = self.buckets.get_mut(at)
+            && let Ok(at) = search(bucket, id)
+            && bucket[at].1.is_blank()
+        {
+            self.other_bytes -= Arc::make_mut(bucket).remove(at).1.bytes();
+            self.len -= 1;
+        }
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = &(u64, Arc<KeyHistory>)> {
@@ -422,8 +401,11 @@ impl Histories {
 
     /// The history of a key, which `create` supplies if there is none.
     fn entry(&mut self, id: KeyId<'_>, create: impl FnOnce() -> Arc<KeyHistory>) -> &mut Arc<KeyHistory> {
-        self.buckets.resize(BUCKETS, None);
-        let bucket = Arc::make_mut(self.buckets[bucket_of(id.hash)].get_or_insert_default());
+        if self.buckets.is_empty() || self.buckets.len() == RANGES && self.len >= SPLIT_LEN {
+            self.grow();
+        }
+        let at = self.bucket_of(id.hash);
+        let bucket = Arc::make_mut(self.buckets[at].get_or_insert_default());
         let at = search(bucket, id).unwrap_or_else(|at| {
             let history = create();
             (self.len, self.other_bytes) = (self.len + 1, self.other_bytes + history.bytes());
@@ -435,7 +417,7 @@ impl Histories {
     }
 
     pub(crate) fn insert_if_absent(&mut self, hash: u64, history: &Arc<KeyHistory>) {
-        self.entry(KeyId { hash, db: history.db, key: history.key.as_bytes() }, || history.clone());
+        self.entry(history.id(hash), || history.clone());
     }
 
     /// Changes the history of a key, which `create` supplies if there is none.
@@ -463,35 +445,48 @@ impl Histories {
             (self.sweep.1 + count, self.unfolded_bytes + bytes - folded_bytes);
     }
 
-    /// Folds the next keys. With `drops`, it also drops the histories that nothing needs, so that their keys are at rest.
-    pub(crate) fn sweep(&mut self, drops: bool, fold: &mut Fold<'_>) {
-        let (mut budget, progress) = (SWEEP_KEYS_MIN + 2 * std::mem::take(&mut self.sweep.1), fold.progress);
-        for _ in 0..BUCKETS {
-            if budget == 0 || self.len == 0 {
-                break;
+    /// Folds the next keys, and drops the histories that `is_obsolete` accepts. It calls `dropped` for each of those. It visits
+    /// `keys_min` keys, and two more for each effect since the last sweep.
+    pub(crate) fn sweep(
+        &mut self,
+        keys_min: u64,
+        fold: &mut Fold<'_>,
+        is_obsolete: impl Fn(u64, &KeyHistory) -> bool,
+        mut dropped: impl FnMut(KeyId<'_>),
+    ) {
+        let (mut budget, progress) = (keys_min + 2 * std::mem::take(&mut self.sweep.1), fold.progress);
+        let (count, first) = (self.buckets.len(), self.buckets_of(self.sweep.0));
+        for at in (first.start..count).chain(0..first.start) {
+            if at & (first.len() - 1) == 0 {
+                if budget == 0 || self.len == 0 {
+                    break;
+                }
+                self.sweep.0 = (self.sweep.0 + 1) % RANGES;
             }
-            let slot = &mut self.buckets[self.sweep.0];
-            self.sweep.0 = (self.sweep.0 + 1) % BUCKETS;
+            let slot = &mut self.buckets[at];
             let Some(bucket) = slot else { continue };
             budget = budget.saturating_sub(bucket.len() as u64);
-            let is_obsolete = |history: &KeyHistory| drops && history.is_obsolete(progress);
-            if !bucket.iter().any(|(_, history)| history.needs_fold(progress) || is_obsolete(history)) {
+            if !bucket
+                .iter()
+                .any(|(hash, history)| history.needs_fold(progress) || is_obsolete(*hash, history))
+            {
                 continue;
             }
             Arc::make_mut(bucket).retain_mut(|(hash, history)| {
                 self.other_bytes -= history.bytes();
-                if !is_obsolete(history) && history.needs_fold(progress) {
+                if !is_obsolete(*hash, history) && history.needs_fold(progress) {
                     fold.bases.note(*hash, history);
                     Arc::make_mut(history).fold(fold);
                     fold.bases.note(*hash, history);
                 }
-                if !is_obsolete(history) {
+                if !is_obsolete(*hash, history) {
                     self.other_bytes += history.bytes();
                     return true;
                 }
                 fold.folded_bytes += history.effects.iter().map(bytes_of).sum::<u64>();
                 fold.bases.note(*hash, history);
                 fold.discard(Arc::get_mut(history).and_then(|history| history.base.take()));
+                dropped(history.id(*hash));
                 self.len -= 1;
                 false
             });

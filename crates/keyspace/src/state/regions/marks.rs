@@ -2,7 +2,7 @@
 //! conflict (R170).
 //!
 //! There is one mark for each region and place, however many writes it stands for. A place is the whole value, the TTL, a member, or a range
-//! of bits.
+//! of bits. From cluster version 8 on, the removal of a key, of a member or of elements leaves a mark too (R207).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,6 +12,7 @@ use smallvec::SmallVec;
 
 use super::changeset::Vector;
 use super::effect::{Effect, Op, number};
+use super::run::removes_elements;
 use super::table::RegionId;
 
 /// The approximate memory of a mark without the bytes of its effect.
@@ -27,6 +28,15 @@ pub(crate) struct Mark {
 }
 
 impl Mark {
+    pub(crate) fn is_deletion(&self) -> bool {
+        self.last.op().is_deletion()
+    }
+
+    /// Whether it is a deletion, or the removal of elements. Only a new whole value undoes the latter.
+    pub(crate) fn is_removal(&self) -> bool {
+        self.is_deletion() || removes_elements(self.last.op())
+    }
+
     fn bytes(&self) -> usize {
         MARK_BYTES + self.last.bytes.heap_bytes()
     }
@@ -52,7 +62,8 @@ impl<'a> Place<'a> {
         match (op, args) {
             (Ttl, _) => Self::Ttl,
             (
-                HSet | SAdd | ZAdd | HIncrBy | HIncrByFloat | ZIncrBy | HDel | SRem | ZRem | MemberTtl,
+                HSet | SAdd | ZAdd | ZMax | ZMin | HIncrBy | HIncrByFloat | ZIncrBy | HDel | SRem | ZRem
+                | MemberTtl,
                 [member, ..],
             ) => Self::Member(member),
             (SetBits, _) => bits(number(args, 0), number(args, 1)),
@@ -109,8 +120,8 @@ impl Marks {
                 self.members.entry(name_of(bits.start, bits.end)).or_default()
             }
         };
-        let is_same =
-            |old: &Mark| old.last.region() == effect.region() && is_ttl(old.last.op()) == is_ttl(op);
+        let kind = |op| (is_ttl(op), removes_elements(op));
+        let is_same = |old: &Mark| old.last.region() == effect.region() && kind(old.last.op()) == kind(op);
         if let Some(at) = group.iter().position(is_same) {
             let old = group.remove(at);
             (mark.writes, mark.until_ms) = (mark.writes + old.writes, mark.until_ms.max(old.until_ms));
@@ -160,6 +171,40 @@ impl Marks {
                 }
             }
         }
+    }
+
+    /// Removes the marks of the deletions that a write to a place undoes, and calls `lose` with each.
+    pub(crate) fn undo_deletions(&mut self, place: &Place<'_>, mut lose: impl FnMut(&Mark)) {
+        let mut take = |group: &mut Group| {
+            for mark in group.iter().filter(|mark| mark.is_deletion()) {
+                lose(mark);
+                self.bytes -= mark.bytes();
+            }
+            group.retain(|mark| !mark.is_deletion());
+            group.is_empty()
+        };
+        take(&mut self.whole);
+        if let Place::Member(member) = place
+            && self.members.get_mut(*member).is_some_and(take)
+        {
+            self.members.remove(*member);
+        }
+    }
+
+    /// Called while the key is missing. The marks of members stay, because they are those of the removals that have emptied it.
+    pub(crate) fn keep_deletions(&mut self) {
+        self.bytes -= self.whole.iter().filter(|mark| !mark.is_removal()).map(Mark::bytes).sum::<usize>();
+        self.whole.retain(|mark| mark.is_removal());
+    }
+
+    /// The marks of the writes of the whole value.
+    pub(crate) fn of_value(&self) -> impl Iterator<Item = &Mark> {
+        self.whole.iter().filter(|mark| !mark.is_removal() && !is_ttl(mark.last.op()))
+    }
+
+    /// The number of members that have marks.
+    pub(crate) fn member_count(&self) -> usize {
+        self.members.len()
     }
 
     /// Records that the key now expires at `until_ms`, and calls `lose` with each mark that was to last longer.

@@ -4,10 +4,12 @@
 //! | module | contents |
 //! |---|---|
 //! | `table` | the member regions, and which of them write each prefix |
-//! | `effect`, `run` | the change of one key; its result on a value |
+//! | `effect`, `run`, `lists` | the change of one key; its result on a value |
+//! | `note` | messages, ONCE results and captures in a changeset |
 //! | `changeset` | the effects that a region has closed together |
 //! | `progress` | which changesets are applied, and what follows from that |
 //! | `history`, `marks` | base values with their unfolded effects; folded writes that may still lose |
+//! | `judge` | the conflicts of one effect |
 //! | `bases` | the memory of large base values |
 //! | `conflicts` | the writes that have lost |
 //! | `recorder` | the old values of the keys that a command changes |
@@ -20,7 +22,10 @@ pub(crate) mod changeset;
 pub(crate) mod conflicts;
 pub(crate) mod effect;
 pub(crate) mod history;
+mod judge;
+mod lists;
 pub(crate) mod marks;
+pub(crate) mod note;
 pub(crate) mod progress;
 pub(crate) mod recorder;
 pub(crate) mod run;
@@ -55,7 +60,11 @@ pub struct Regions {
     pub(crate) checkpoint: Option<MergeState>,
     /// A copy of the checkpoint that catches up with the changesets of all regions, and then replaces `live`.
     pub(crate) rebuild: Option<MergeState>,
+    /// After a rebuild has replaced `live`: the first range of hashes whose keys may still have their old values.
+    pub(crate) installing: Option<usize>,
     pub(crate) conflicts: Conflicts,
+    /// The flag of the cluster version that has this name; derived.
+    pub(crate) follows_merge_rules: bool,
     /// Derived from `core` and `live`.
     pub(crate) placement: Arc<Placement>,
     /// The origin of this region's next effects; derived from `live`.
@@ -115,9 +124,12 @@ pub(crate) enum Phase {
     },
     #[default]
     Active,
-    /// The other regions have removed it. Its changesets from `next_void` on are void, and not listed yet.
+    /// It is no member any more. Its changesets from `next_void` on are void, and not listed yet. See also [`LAST_UNKNOWN`].
     Removed { next_void: u64 },
 }
+
+/// The last valid changeset of a region whose history has forked, until the other regions have removed it and told it the number.
+pub const LAST_UNKNOWN: u64 = u64::MAX - 1;
 
 /// How the changesets of another region arrive.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -192,11 +204,15 @@ impl Regions {
             Phase::Joining { .. } => Service::Joining,
             Phase::Active if progress.table.member(me).is_none() => Service::Removed,
             Phase::Active => Service::Active { is_settled: progress.is_settled(me) },
+            Phase::Removed { next_void: u64::MAX } if self.follows_merge_rules => Service::Forked,
             Phase::Removed { .. } => Service::Removed,
         };
-        let has_changed = (self.placement.table.id, self.placement.service) != (progress.table.id, service);
+        let (old, routes_sessions) = (&self.placement, self.follows_merge_rules);
+        let has_changed =
+            (old.table.id, old.service, old.routes_sessions) != (progress.table.id, service, routes_sessions);
         if has_changed {
-            self.placement = Arc::new(Placement { me, table: progress.table.clone(), service });
+            self.placement =
+                Arc::new(Placement { me, table: progress.table.clone(), service, routes_sessions });
         }
         has_changed
     }
@@ -224,7 +240,8 @@ impl Regions {
                 .for_each(|state| state.keys.insert_if_absent(id.hash, &history));
             history
         };
-        let mut fold = Fold::new(&state.progress, rules, &mut self.conflicts, &mut self.bases);
+        let mut fold =
+            Fold::new(&state.progress, rules, &mut self.conflicts, &mut self.bases, self.follows_merge_rules);
         state.keys.change(id, create, &mut fold, change)
     }
 

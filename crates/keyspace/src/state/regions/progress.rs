@@ -176,6 +176,13 @@ impl Progress {
         laggards.into_iter().map(|(region, _)| region).collect()
     }
 
+    /// Whether changesets of a removed region may still arrive.
+    pub(crate) fn has_leaving(&self) -> bool {
+        self.peers
+            .iter()
+            .any(|(region, peer)| peer.presence != Presence::Gone && self.table.member(*region).is_none())
+    }
+
     pub(crate) fn has_detached(&self) -> bool {
         self.peers.values().any(|peer| peer.presence == Presence::Detached)
     }

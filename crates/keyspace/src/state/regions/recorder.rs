@@ -1,11 +1,13 @@
 //! Collects the keys that a command changes, with their old values, until the command's effects are derived from them.
 
+use quorate_data::encodings::EncodingRules;
 use quorate_data::small_bytes::SmallBytes;
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 use smallvec::SmallVec;
 
-use super::history::KeyId;
+use super::history::{KeyId, Lag};
+use super::note::Note;
 use super::run::Stored;
 use super::{Phase, Regions, Target};
 use crate::state::key::Key;
@@ -43,10 +45,34 @@ pub(crate) struct Recorder {
     pub(crate) ignores_old_values: bool,
     /// The running change is no write of this region: it is an expiry, or it comes from another region.
     pub(crate) is_muted: bool,
+    /// Notes that may still be rolled back.
+    pub(crate) notes: Vec<Note>,
+    /// The keys that were installed while a rollback was possible.
+    pub(crate) installed: Vec<(u64, usize, Key)>,
+    /// What is known of the running command, script or transaction.
+    pub(crate) element: Element,
     pub(crate) scratch: Vec<u8>,
 }
 
+/// One element of a batch.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Element {
+    pub(crate) number: Option<usize>,
+    /// It has read a key, so its further writes may depend on that.
+    pub(crate) has_read: bool,
+    /// Some region would have forwarded it, so its messages go to all regions.
+    pub(crate) is_forwardable: bool,
+}
+
 impl Regions {
+    /// Forgets what was recorded since the undo log began.
+    pub(crate) fn rollback(&mut self, rules: &EncodingRules) {
+        for (hash, db, key) in std::mem::take(&mut self.recorder).installed {
+            let id = KeyId { hash, db, key: key.as_bytes() };
+            self.change_history(Target::Live, id, rules, || None, |history, _| history.lag = Lag::Replay);
+        }
+    }
+
     /// Called before a record changes or, with `is_removed`, loses its value.
     pub(crate) fn save_old(&mut self, db: usize, hash: u64, record: &Record, is_removed: bool) {
         let (recorder, key) = (&mut self.recorder, record.key.as_bytes());

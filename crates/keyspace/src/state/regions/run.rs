@@ -1,12 +1,10 @@
 //! Runs an effect on a value. In the region that wrote it, the result equals that of the command.
 
-use std::collections::BTreeMap;
-
 use quorate_data::encodings::EncodingRules;
 use quorate_data::number::{I64_TEXT_BYTES_MAX, increment_by_float, parse_f64, parse_i64};
 use quorate_data::types::hash::Hash;
 use quorate_data::types::hyperloglog::{self, RegisterUpdate};
-use quorate_data::types::list::{End, List};
+use quorate_data::types::list::List;
 use quorate_data::types::set::Set;
 use quorate_data::types::sorted_set::SortedSet;
 use quorate_data::types::stream::{IdempotencyRecord, Stream};
@@ -15,6 +13,7 @@ use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
 use super::effect::{Effect, Op, number, stream_id};
+use super::lists;
 use crate::state::contents::take_whole;
 use crate::state::keyspace::is_past;
 use crate::state::table::Record;
@@ -51,13 +50,14 @@ pub(crate) fn fits(op: Op, value: &Value) -> bool {
     use Op::*;
     match op {
         Invalid => false,
-        Del | Put | Ttl => true,
+        Del | Evict | Put | Ttl => true,
         IncrBy | IncrByFloat | Append | SetRange | SetBits | PfAdd => matches!(value, Value::String(_)),
         HSet | HIncrBy | HIncrByFloat | HDel => matches!(value, Value::Hash(_)),
         SAdd | SRem => matches!(value, Value::Set(_)),
-        ZAdd | ZIncrBy | ZRem => matches!(value, Value::SortedSet(_)),
+        ZAdd | ZMax | ZMin | ZIncrBy | ZRem => matches!(value, Value::SortedSet(_)),
         MemberTtl => value.member_count() > 0,
-        LPush | RPush | LPop | RPop | LTrim | RTrim | LInsert | LSet => matches!(value, Value::List(_)),
+        LPush | RPush | LPop | RPop | LTrim | RTrim | LInsert | LSet | PopFront | PopBack | TrimFront
+        | TrimBack | Cap | LRem | LReplace => matches!(value, Value::List(_)),
         XAdd | XDel | XTrim | XSetId | XProducer | XGroups => matches!(value, Value::Stream(_)),
         Queue => matches!(value, Value::Queue(_)),
     }
@@ -66,7 +66,18 @@ pub(crate) fn fits(op: Op, value: &Value) -> bool {
 /// Whether an operation adds no data. It has nothing to do if its key is missing.
 pub(crate) fn only_removes(op: Op) -> bool {
     use Op::*;
-    matches!(op, Del | HDel | SRem | ZRem | LPop | RPop | LTrim | RTrim | XDel | XTrim)
+    op.is_deletion() || takes_elements(op) || matches!(op, Evict | LTrim | RTrim | Cap | XDel | XTrim)
+}
+
+/// Whether an operation removes particular elements of a list or a stream.
+pub(super) fn removes_elements(op: Op) -> bool {
+    takes_elements(op) || matches!(op, Op::XDel | Op::XTrim)
+}
+
+/// Whether an operation fails if a concurrent write has removed its elements.
+fn takes_elements(op: Op) -> bool {
+    use Op::*;
+    matches!(op, LPop | RPop | PopFront | PopBack | TrimFront | TrimBack | LRem)
 }
 
 /// The value from which an operation starts if its key is missing.
@@ -83,7 +94,7 @@ fn initial(op: Op, args: &[&[u8]], rules: &EncodingRules) -> Option<Value> {
         }
         HSet | HIncrBy | HIncrByFloat => Hash::new().into(),
         SAdd => Set::for_members(rules, first, 1).into(),
-        ZAdd | ZIncrBy => SortedSet::for_members(rules, 1, first.len()).into(),
+        ZAdd | ZMax | ZMin | ZIncrBy => SortedSet::for_members(rules, 1, first.len()).into(),
         LPush | RPush => List::new().into(),
         XAdd | XSetId => Stream::new().into(),
         _ => return None,
@@ -95,10 +106,7 @@ pub(crate) fn run(key: &mut Option<Stored>, effect: &Effect, rules: &EncodingRul
     expire(key, effect.time_ms, rules);
     let (op, (expiry_ms, args), existed) = (effect.op(), effect.parse(), key.is_some());
     let stored = match (op, &mut *key) {
-        (Op::Del, key) => {
-            *key = None;
-            return true;
-        }
+        (Op::Del | Op::Evict, key) => return key.take().is_some() || !effect.is_conditional(),
         (Op::Put, key) => {
             let value = args.first().and_then(|bytes| take_whole(bytes, rules));
             return value.map(|value| *key = Some(Stored { value, expiry_ms })).is_some();
@@ -107,8 +115,13 @@ pub(crate) fn run(key: &mut Option<Stored>, effect: &Effect, rules: &EncodingRul
             stored.expiry_ms = expiry_ms;
             return true;
         }
+        (_, stored)
+            if op.is_deletion() && effect.is_conditional() && !has_member(stored.as_ref(), &args, rules) =>
+        {
+            return false;
+        }
         (_, Some(stored)) => stored,
-        (Op::LPop | Op::RPop, None) => return false,
+        (_, None) if takes_elements(op) => return false,
         (_, None) => {
             let Some(value) = initial(op, &args, rules) else {
                 return only_removes(op) || matches!(op, Op::Ttl | Op::MemberTtl);
@@ -121,7 +134,7 @@ pub(crate) fn run(key: &mut Option<Stored>, effect: &Effect, rules: &EncodingRul
     let done = match &mut stored.value {
         value if !fits(op, value) => None,
         Value::String(string) => on_string(op, &args, string, rules),
-        Value::List(list) => on_list(op, &args, list, rules),
+        Value::List(list) => lists::run(op, &args, list, rules),
         Value::Stream(stream) => on_stream(op, &args, stream, effect.time_ms, rules),
         Value::Queue(queue) => args.first().and_then(|delta| queue.apply_delta(delta).ok()),
         value => on_member(op, &args, value, rules),
@@ -130,6 +143,11 @@ pub(crate) fn run(key: &mut Option<Stored>, effect: &Effect, rules: &EncodingRul
         *key = None;
     }
     done.is_some()
+}
+
+/// Whether a value has the member that an effect names.
+pub(crate) fn has_member(stored: Option<&Stored>, args: &[&[u8]], rules: &EncodingRules) -> bool {
+    stored.zip(args.first()).is_some_and(|(stored, member)| stored.value.has_member(rules, member))
 }
 
 fn on_string(op: Op, args: &[&[u8]], string: &mut Str, rules: &EncodingRules) -> Option<()> {
@@ -201,6 +219,16 @@ fn on_member(op: Op, args: &[&[u8]], value: &mut Value, rules: &EncodingRules) -
             let score = Some(old.map_or(operand, |old| old + operand)).filter(|score| !score.is_nan())?;
             set.update(rules, member, |_| Some(score));
         }
+        (Op::ZMax | Op::ZMin, Value::SortedSet(set)) => {
+            let score = parse_f64(operand)?;
+            if set
+                .score(rules, member)
+                .is_some_and(|old| if op == Op::ZMax { old >= score } else { old <= score })
+            {
+                return Some(());
+            }
+            set.update(rules, member, |_| Some(score));
+        }
         (Op::HDel | Op::SRem | Op::ZRem, value) => _ = value.remove_member(rules, member),
         _ => {}
     }
@@ -210,57 +238,6 @@ fn on_member(op: Op, args: &[&[u8]], value: &mut Value, rules: &EncodingRules) -
         expiry_ms => _ = value.set_expiry(rules, member, expiry_ms),
     }
     Some(())
-}
-
-fn on_list(op: Op, args: &[&[u8]], list: &mut List, rules: &EncodingRules) -> Option<()> {
-    let end = if matches!(op, Op::LPush | Op::LPop | Op::LTrim) { End::Front } else { End::Back };
-    match (op, args) {
-        (Op::LPush | Op::RPush, elements) => {
-            list.encode_for_growth(rules.list_limit, elements);
-            elements.iter().for_each(|element| list.push(end, element));
-        }
-        (Op::LInsert, [side, pivot, element]) => {
-            let at = list.iter_from(0).position(|other| other == *pivot)?;
-            list.encode_for_growth(rules.list_limit, &[element]);
-            list.insert(at + usize::from(side.eq_ignore_ascii_case(b"after")), element);
-        }
-        (Op::LSet, [_, element]) => list.set(number(args, 0) as usize, element).then_some(())?,
-        (_, elements) => {
-            let has_all = remove_elements(list, end, elements);
-            list.encode_after_shrinking(rules.list_limit);
-            return (has_all || matches!(op, Op::LTrim | Op::RTrim)).then_some(());
-        }
-    }
-    Some(())
-}
-
-/// Removes for each element the equal one that is nearest to an end. Returns whether all were found.
-fn remove_elements(list: &mut List, end: End, mut elements: &[&[u8]]) -> bool {
-    while let Some((first, rest)) = elements.split_first()
-        && (list.peek(end) == Some(*first) || is_injected(Bug::PopByPosition))
-    {
-        list.remove(end);
-        elements = rest;
-    }
-    let mut wanted: BTreeMap<&[u8], (usize, Vec<usize>)> = BTreeMap::new();
-    elements.iter().for_each(|element| wanted.entry(element).or_default().0 += 1);
-    let (mut all, mut missing) = (list.iter_from(0).enumerate(), elements.len());
-    while missing > 0
-        && let Some((at, element)) = if end == End::Front { all.next() } else { all.next_back() }
-    {
-        if let Some((_, found)) = wanted.get_mut(element).filter(|(count, found)| found.len() < *count) {
-            found.push(at);
-            missing -= 1;
-        }
-    }
-    let mut found = Vec::from_iter(
-        wanted.iter().flat_map(|(element, (_, found))| found.iter().map(move |at| (*at, *element))),
-    );
-    found.sort_unstable();
-    for run in found.chunk_by(|a, b| a.1 == b.1).rev() {
-        list.remove_equal(run[0].1, &Vec::from_iter(run.iter().map(|(at, _)| *at)));
-    }
-    missing == 0
 }
 
 fn on_stream(op: Op, args: &[&[u8]], stream: &mut Stream, time_ms: u64, rules: &EncodingRules) -> Option<()> {

@@ -3,6 +3,7 @@
 //! | kind | body |
 //! |---|---|
 //! | `CORE` | the [`Core`](super::Core) and the totals of the conflicts |
+//! | `INSTALLING` | [`Regions::installing`], if that is set. From cluster version 8 on |
 //! | `STATE` | which merge state follows, its progress, its buffers and its sweep |
 //! | `KEY` | one history of that state, with the type of its base and, if that is small, its fields |
 //! | `FIELDS` | further fields of that base |
@@ -12,6 +13,7 @@ use std::sync::Arc;
 
 use quorate_data::collection::{self, Builder};
 use quorate_data::encodings::EncodingRules;
+use quorate_data::level::Behaviour;
 use quorate_data::small_bytes::SmallBytes;
 use quorate_data::value::Parts;
 use quorate_data::varint::{DecodeError, put_bytes, put_varint, take_array, take_bytes, take_varint};
@@ -19,7 +21,7 @@ use quorate_data::varint::{DecodeError, put_bytes, put_varint, take_array, take_
 use super::changeset::{from_bytes, to_bytes};
 use super::conflicts::Conflict;
 use super::effect::{Effect, Origin};
-use super::history::{BUCKETS, Histories, KeyHistory, KeyId};
+use super::history::{Histories, KeyHistory, KeyId, RANGES};
 use super::marks::{Mark, Marks};
 use super::run::Stored;
 use super::{MergeState, Regions};
@@ -31,6 +33,7 @@ const STATE: u8 = 1;
 const KEY: u8 = 2;
 const FIELDS: u8 = 3;
 const CONFLICT: u8 = 4;
+const INSTALLING: u8 = 5;
 
 /// The approximate size of a slice.
 const SLICE_BYTES: usize = 32 << 10;
@@ -99,18 +102,24 @@ impl Writer {
     }
 
     fn next_item(&mut self, body: &mut Vec<u8>) -> Option<u8> {
-        let Regions { core, live, checkpoint, rebuild, conflicts, .. } = &*self.regions;
+        if let Some(bucket) = self.regions.installing.take_if(|_| self.has_begun) {
+            *body = to_bytes(&bucket);
+            return Some(INSTALLING);
+        }
+        let Regions { core, live, checkpoint, rebuild, conflicts, .. } = &mut *self.regions;
         if !std::mem::replace(&mut self.has_begun, true) {
             *body = to_bytes(&(core, &conflicts.totals));
             return Some(CORE);
         }
-        while let Some(state) = [Some(live), checkpoint.as_ref(), rebuild.as_ref()].get(self.state.0) {
+        while let Some(state) =
+            [Some(&mut *live), checkpoint.as_mut(), rebuild.as_mut()].get_mut(self.state.0)
+        {
             if let Some(state) = state {
                 if !std::mem::replace(&mut self.state.1, true) {
                     *body = to_bytes(&(self.state.0, &state.progress, &state.buffers, state.keys.sweep));
                     return Some(STATE);
                 }
-                if let Some(kind) = next_of_keys(&state.keys, &mut self.next, body) {
+                if let Some(kind) = next_of_keys(&mut state.keys, &mut self.next, body) {
                     return Some(kind);
                 }
             }
@@ -122,17 +131,17 @@ impl Writer {
     }
 }
 
+/// Releases each bucket that is written. Millions of histories that only this clone still has would take a second to free at the end.
 fn next_of_keys(
-    keys: &Histories,
+    keys: &mut Histories,
     (bucket, at, field): &mut (usize, usize, Option<usize>),
     body: &mut Vec<u8>,
 ) -> Option<u8> {
-    let history = loop {
-        match keys.buckets.get(*bucket)?.as_ref().and_then(|histories| histories.get(*at)) {
-            Some((_, history)) => break history,
-            None => (*bucket, *at) = (*bucket + 1, 0),
-        }
-    };
+    while keys.buckets.get(*bucket)?.as_ref().is_none_or(|histories| histories.len() == *at) {
+        keys.buckets[*bucket] = None;
+        (*bucket, *at) = (*bucket + 1, 0);
+    }
+    let (_, history) = &keys.buckets[*bucket].as_ref()?[*at];
     let large = history.base.as_ref().and_then(|base| match base.value.parts() {
         Parts::Collection(collection) if collection.field_count() > WHOLE_FIELDS_MAX => Some(collection),
         _ => None,
@@ -228,7 +237,8 @@ impl Reader {
         Ok(())
     }
 
-    pub(crate) fn finish(mut self) -> Result<Box<Regions>, DecodeError> {
+    pub(crate) fn finish(mut self, level: &Behaviour) -> Result<Box<Regions>, DecodeError> {
+        self.regions.follows_merge_rules = level.follows_merge_rules;
         self.regions.refresh();
         (self.pending.is_empty() && self.large.is_none()).then(|| Box::new(self.regions)).ok_or(DecodeError)
     }
@@ -251,12 +261,13 @@ impl Reader {
         let body = &mut body;
         match (kind, self.large.take()) {
             (CORE, None) => (self.regions.core, self.regions.conflicts.totals) = from_bytes(body)?,
+            (INSTALLING, None) => self.regions.installing = Some(from_bytes(body)?),
             (STATE, None) => {
                 let (progress, buffers, sweep): (_, _, (usize, u64));
                 (self.state, progress, buffers, sweep) = from_bytes(body)?;
                 let state = self.current();
                 (state.progress, state.buffers, state.keys.sweep) =
-                    (progress, buffers, (sweep.0 % BUCKETS, sweep.1));
+                    (progress, buffers, (sweep.0 % RANGES, sweep.1));
             }
             (KEY, None) => {
                 let history = Some(self.take_history(body)?)

@@ -112,6 +112,8 @@ pub(crate) enum Service {
         is_settled: bool,
     },
     Removed,
+    /// Like `Removed`, but the other regions may not know. From cluster version 8 on, because scripts see the text of the error.
+    Forked,
 }
 
 /// Decides in which region a command runs.
@@ -120,6 +122,8 @@ pub struct Placement {
     pub(crate) me: RegionId,
     pub(crate) table: Table,
     pub(crate) service: Service,
+    /// Of several writers, only one runs the requests of a ONCE session (R208).
+    pub(crate) routes_sessions: bool,
 }
 
 /// The regions in which a command or a transaction may run.
@@ -128,22 +132,37 @@ pub struct Scope {
     pub(crate) regions: RegionSet,
     /// This region is among them only once the table is settled.
     pub(crate) waits: bool,
+    /// The writers of one of its keys are changing.
+    is_changing: bool,
+    /// The slot of the region that has opened its ONCE session.
+    session: Option<u32>,
 }
 
 impl Scope {
     /// The scope of a command without keys.
-    pub const ANYWHERE: Self = Self { regions: RegionSet::ALL, waits: false };
+    pub const ANYWHERE: Self =
+        Self { regions: RegionSet::ALL, waits: false, is_changing: false, session: None };
 
     /// The scope of a command that must run in this region.
     #[must_use]
     pub fn only(region: RegionId) -> Self {
-        Self { regions: RegionSet::of([region]), waits: false }
+        Self { regions: RegionSet::of([region]), ..Self::ANYWHERE }
+    }
+
+    /// The scope of a request of this ONCE session.
+    pub(crate) fn of_session(token: u64) -> Self {
+        Self { session: Some((token % u64::from(SLOTS)) as u32), ..Self::ANYWHERE }
     }
 
     /// The intersection of two scopes.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
-        Self { regions: RegionSet(self.regions.0 & other.regions.0), waits: self.waits || other.waits }
+        Self {
+            regions: RegionSet(self.regions.0 & other.regions.0),
+            waits: self.waits || other.waits,
+            is_changing: self.is_changing || other.is_changing,
+            session: self.session.or(other.session),
+        }
     }
 }
 
@@ -183,23 +202,44 @@ impl Placement {
         let may_go_on = |before: RegionSet| {
             before == regions || before.contains(me) && (regions.is_shared() || !before.is_shared())
         };
-        let waits = self.service == Service::Active { is_settled: false }
-            && !self.table.previous.iter().all(|rules| may_go_on(rules.writers(key)))
+        let is_changing = self.service == Service::Active { is_settled: false }
+            && self.table.previous.iter().any(|rules| rules.writers(key) != regions)
             && !is_injected(Bug::NewHomeDoesNotWait);
-        Scope { regions, waits }
+        let waits = is_changing && !self.table.previous.iter().all(|rules| may_go_on(rules.writers(key)));
+        Scope { regions, waits, is_changing, session: None }
     }
 
     /// Where a command with this scope runs. A region that does not serve refuses the command itself.
+    ///
+    /// A ONCE request runs in the region of its session, or else in the first one that can run it. A retry then finds its result there.
     #[must_use]
     pub fn destination(&self, scope: Scope) -> Destination {
         if !self.is_active() {
             return Destination::Here;
         }
-        if scope.regions.contains(self.me) {
-            return if scope.waits { Destination::Wait } else { Destination::Here };
+        let able =
+            || self.table.members.iter().map(|member| member.id).filter(|id| scope.regions.contains(*id));
+        let chosen = match scope.session {
+            Some(slot) => able().find(|id| slot_of(*id) == slot),
+            None => scope.regions.contains(self.me).then_some(self.me),
+        };
+        match chosen.or_else(|| able().next()) {
+            None => Destination::Nowhere,
+            Some(region) if region != self.me => Destination::Region(region),
+            Some(_) if scope.waits || scope.is_changing && scope.session.is_some() => Destination::Wait,
+            Some(_) => Destination::Here,
         }
-        let first = self.table.members.iter().find(|member| scope.regions.contains(member.id));
-        first.map_or(Destination::Nowhere, |member| Destination::Region(member.id))
+    }
+
+    /// Whether this region could run a command with this scope, were it not for its ONCE session.
+    #[must_use]
+    pub fn follows_session(&self, scope: Scope) -> bool {
+        scope.session.is_some() && scope.regions.contains(self.me)
+    }
+
+    /// Whether some member cannot run a command with this scope.
+    pub(crate) fn is_forwardable(&self, scope: Scope) -> bool {
+        self.table.members.iter().any(|member| !scope.regions.contains(member.id))
     }
 
     /// Whether this region is a member that has its data.

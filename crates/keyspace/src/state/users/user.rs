@@ -99,6 +99,13 @@ impl User {
         self.bytes
     }
 
+    /// Whether another user has the same passwords and permissions.
+    #[must_use]
+    pub fn has_rules_of(&self, other: &Self) -> bool {
+        (self.is_enabled, self.nopass, &self.passwords, &self.selectors)
+            == (other.is_enabled, other.nopass, &other.passwords, &other.selectors)
+    }
+
     /// Recomputes the derived fields after a change.
     pub(crate) fn recompute(&mut self) {
         self.selectors.iter_mut().for_each(Selector::merge_patterns);

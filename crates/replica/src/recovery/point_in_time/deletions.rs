@@ -157,6 +157,9 @@ impl DeletionFinder {
 /// The user and the start of the command line.
 fn describe(element: &Element<'_>) -> (Option<u64>, String) {
     match element {
+        Element::Command { args, .. } if args.first() == Some(&quorate_keyspace::regions::COMMAND) => {
+            (None, "the writes of another region".to_owned())
+        }
         Element::Command { user, args, .. } => (Some(*user), text(args)),
         Element::Transaction { user, steps, .. } => {
             let step = |step: &Step<'_>| match step {

@@ -1,10 +1,10 @@
-//! A file of commands for `redis-cli --pipe`. It gets its name when it is complete.
+//! A file of commands for `quorate replay`. It gets its name when it is complete.
 
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quorate_env::{Env, Op};
+use quorate_env::{Disk, Op};
 use quorate_keyspace::lost_writes::Commands;
 use quorate_resp::encode_command;
 
@@ -14,8 +14,8 @@ const BUFFER_BYTES: usize = 1 << 20;
 const TRANSACTION_BYTES_MAX: usize = 256 << 20;
 const TRANSACTION_COMMANDS_MAX: usize = 500_000;
 
-pub(super) struct CommandFile<'a> {
-    env: &'a Env,
+pub(in crate::recovery) struct CommandFile<'a> {
+    disk: &'a dyn Disk,
     dir: &'a Path,
     temporary: Arc<Path>,
     buffer: Vec<u8>,
@@ -25,18 +25,22 @@ pub(super) struct CommandFile<'a> {
 }
 
 impl<'a> CommandFile<'a> {
-    pub(super) fn create(env: &'a Env, dir: &'a Path) -> io::Result<Self> {
+    pub(in crate::recovery) fn create(disk: &'a dyn Disk, dir: &'a Path) -> io::Result<Self> {
         let temporary: Arc<Path> = dir.join("lost-writes.new").into();
-        env.disk.run(vec![Op::Create { path: temporary.to_path_buf(), len: 0 }])?;
-        Ok(Self { env, dir, temporary, buffer: Vec::new(), offset: 0, db: None, writes: 0 })
+        disk.run(vec![Op::Create { path: temporary.to_path_buf(), len: 0 }])?;
+        Ok(Self { disk, dir, temporary, buffer: Vec::new(), offset: 0, db: None, writes: 0 })
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(in crate::recovery) fn is_empty(&self) -> bool {
         self.writes == 0
     }
 
     /// Adds writes. Each is a transaction if it has several commands, or with `in_transactions`.
-    pub(super) fn add_all(&mut self, writes: Vec<Commands>, in_transactions: bool) -> io::Result<()> {
+    pub(in crate::recovery) fn add_all(
+        &mut self,
+        writes: Vec<Commands>,
+        in_transactions: bool,
+    ) -> io::Result<()> {
         for commands in writes {
             let is_transaction = (in_transactions || commands.len() > 1)
                 && commands.len() <= TRANSACTION_COMMANDS_MAX
@@ -66,19 +70,19 @@ impl<'a> CommandFile<'a> {
     fn flush(&mut self) -> io::Result<()> {
         let (bytes, offset) = (std::mem::take(&mut self.buffer), self.offset);
         self.offset += bytes.len() as u64;
-        self.env.disk.run(vec![Op::Write { path: self.temporary.clone(), offset, bufs: vec![bytes.into()] }])
+        self.disk.run(vec![Op::Write { path: self.temporary.clone(), offset, bufs: vec![bytes.into()] }])
     }
 
-    pub(super) fn discard(self) -> io::Result<()> {
-        self.env.disk.run(vec![Op::Remove { path: self.temporary.to_path_buf() }])
+    pub(in crate::recovery) fn discard(self) -> io::Result<()> {
+        self.disk.run(vec![Op::Remove { path: self.temporary.to_path_buf() }])
     }
 
-    pub(super) fn finish(mut self, path: PathBuf) -> io::Result<()> {
+    pub(in crate::recovery) fn finish(mut self, path: PathBuf) -> io::Result<()> {
         if !self.buffer.is_empty() {
             self.flush()?;
         }
         tracing::warn!(writes = self.writes, "saving the lost writes in {}", path.display());
-        self.env.disk.run(vec![
+        self.disk.run(vec![
             Op::Sync { path: self.temporary.clone() },
             Op::Close { path: self.temporary.clone() },
             Op::Rename { from: self.temporary.to_path_buf(), to: path },

@@ -70,7 +70,7 @@ impl<'a> History<'a> {
         if copy.has_lost_writes()? || is_injected(Bug::LostWritesNotSaved) {
             return Ok(true);
         }
-        let mut file = CommandFile::create(self.env, self.dir)?;
+        let mut file = CommandFile::create(&*self.env.disk, self.dir)?;
         let start = |state: Keyspace| LostWrites::new(state, clock::wall_ms());
         let (mut replay, mut previous) = (self.state_at(kept)?.map(start), kept);
         let (mut is_complete, mut has_commands) = (!self.may_lack_end, false);

@@ -5,7 +5,7 @@
 //!
 //! `lost_writes` finds the effects of the lost entries, and `command_file` writes them.
 
-mod command_file;
+pub(super) mod command_file;
 pub(super) mod lost_writes;
 
 use std::collections::BTreeMap;

@@ -8,12 +8,14 @@
 //! - `clients`, `backups`: the workload, and continuous backups with their checker.
 //! - `history`: the checkers of writes, writers and tokens.
 //! - `healing`: ends all faults, and checks that the cluster heals.
+//! - `groups`: the same for a group of active-active regions.
 
 mod backups;
 mod clients;
 mod disks;
 mod faults;
 mod forks;
+pub(crate) mod groups;
 mod healing;
 mod history;
 mod hosts;

@@ -1,0 +1,139 @@
+//! Sends and adopts what regions share beside their keys: Pub/Sub messages, the results of ONCE, and the settings of captures.
+
+use quorate_inject::{Bug, is_injected};
+
+use crate::state::change_capture::{self, Capture};
+use crate::state::keyspace::Keyspace;
+use crate::state::once_sessions::OnceResult;
+use crate::state::regions::note::{Executed, Note};
+
+/// How far the token of another region's ONCE session may be ahead of this region's tokens: a minute.
+const TOKEN_LEAD_MAX: u64 = 60_000_000;
+/// No message is kept for regions that lag by more than this.
+const MESSAGE_LAG_MAX_MS: u64 = 10_000;
+
+fn executed(n: u64, OnceResult { user, hash, reply }: OnceResult) -> Executed {
+    Executed { n, user, hash, reply }
+}
+
+impl Keyspace {
+    fn send_note(&mut self, note: impl FnOnce(&Self) -> Note) {
+        if self.regions().is_some_and(|regions| regions.follows_merge_rules && regions.exchanges()) {
+            let note = note(self);
+            self.observers.regions.iter_mut().for_each(|regions| regions.recorder.notes.push(note.clone()));
+        }
+    }
+
+    /// Whether every message goes to all regions, so that PUBLISH must take the log.
+    #[must_use]
+    pub fn sends_all_messages(&self) -> bool {
+        self.settings.has_global_channels && self.regions().is_some_and(|regions| regions.follows_merge_rules)
+    }
+
+    /// Sends a message to the other regions, if it is for them.
+    pub(crate) fn send_message(&mut self, channel: &[u8], text: &[u8], is_sharded: bool) {
+        let Some(regions) = self.regions() else { return };
+        let mut peers = regions.live.progress.peers.iter().filter(|(region, _)| **region != regions.me());
+        if (regions.recorder.element.is_forwardable || self.sends_all_messages())
+            && peers.any(|(_, peer)| peer.last.closed_ms + MESSAGE_LAG_MAX_MS > self.time_ms())
+        {
+            self.send_note(|_| Note::Message { channel: channel.into(), text: text.into(), is_sharded });
+        }
+    }
+
+    /// Marks the start of the effects of a ONCE request, for the lost-writes file.
+    pub(crate) fn begin_request_in_region(&mut self) {
+        self.send_note(|_| Note::Request);
+    }
+
+    /// Sends the result of a ONCE request with its effects, so that a new home of its keys knows it (R208).
+    pub(crate) fn send_result(&mut self, (token, n): (u64, u64), result: &OnceResult) {
+        if !is_injected(Bug::OnceResultStays) {
+            self.send_note(|keyspace| Note::Session {
+                token,
+                owner: keyspace.meta.sessions.owner(token),
+                request: Some(executed(n, result.clone())),
+            });
+        }
+    }
+
+    /// Called when the setting of the capture into a key has changed. Each region has it, and the home of the key acts on it.
+    pub(crate) fn send_capture(&mut self, db: usize, key: &[u8]) {
+        if self.is_home_of(key) {
+            let name = Capture::name(db, key);
+            self.send_note(|keyspace| Note::Capture { value: keyspace.metadata().get(&name).cloned(), name });
+        }
+    }
+
+    /// Sends the captures that were set below cluster version 8.
+    pub(super) fn send_own_captures(&mut self) {
+        Capture::all(&self.meta).iter().for_each(|capture| self.send_capture(capture.db, &capture.key));
+    }
+
+    /// The sessions and captures for the first copy of a new region.
+    pub(super) fn all_notes(&self) -> impl Iterator<Item = Note> {
+        let sessions = self.meta.sessions.iter().flat_map(|(token, owner, _, done)| {
+            let requests = done.map(|(n, result)| Some(executed(*n, result.clone())));
+            [None].into_iter().chain(requests).map(move |request| Note::Session { token, owner, request })
+        });
+        let captures = self.metadata().iter().filter(|(name, _)| name.starts_with(change_capture::PREFIX));
+        sessions.chain(
+            captures.map(|(name, value)| Note::Capture { name: name.clone(), value: Some(value.clone()) }),
+        )
+    }
+
+    /// Forgets the sessions and captures of a cluster whose data a first copy replaces.
+    pub(super) fn forget_notes(&mut self) {
+        for token in Vec::from_iter(self.meta.sessions.iter().map(|(token, ..)| token)) {
+            self.meta.sessions.end(token);
+        }
+        Capture::all(&self.meta).iter().for_each(|capture| _ = self.end_capture(capture.db, &capture.key));
+    }
+
+    pub(super) fn adopt_note(&mut self, note: Note) {
+        let now_ms = self.time_ms();
+        match note {
+            Note::Message { channel, text, is_sharded } => self.events.message(&channel, &text, is_sharded),
+            Note::Capture { name, value } if name.starts_with(change_capture::PREFIX) => {
+                self.set_metadata(&name, value.as_deref());
+            }
+            Note::Capture { .. } | Note::Request => {}
+            Note::Session { token, owner, request } => {
+                if self.is_new_session(token) {
+                    self.meta.sessions.begin(token, owner, now_ms);
+                }
+                if let Some(Executed { n, user, hash, reply }) = request
+                    && matches!(self.meta.sessions.lookup(token, n, now_ms), Ok(None))
+                {
+                    self.meta.sessions.record(token, n, OnceResult { user, hash, reply });
+                    self.meta.sessions.retries.note(token, n);
+                }
+            }
+        }
+    }
+
+    /// Whether this region has never had a session. It must not open one again that it has dropped with its results.
+    fn is_new_session(&mut self, token: u64) -> bool {
+        let Some(regions) = &mut self.observers.regions else { return false };
+        let core = &mut regions.core;
+        core.forgotten_session = core.forgotten_session.max(self.meta.sessions.take_last_dropped());
+        token > core.forgotten_session && !self.meta.sessions.contains(token)
+    }
+
+    /// Opens a ONCE session of a removed region for the replay of its lost writes.
+    pub(crate) fn open_lost_session(&mut self, token: u64, user: u64) {
+        if self.is_new_session(token) {
+            self.meta.sessions.begin(token, Some(user), self.meta.time_ms);
+        }
+    }
+
+    /// Opens a ONCE session of another region at its first forwarded command.
+    pub(crate) fn open_foreign_session(&mut self, token: u64) {
+        if self.is_new_session(token)
+            && token < self.meta.last_token.max(self.meta.time_ms * 1000) + TOKEN_LEAD_MAX
+            && self.own_token(token) != token
+        {
+            self.meta.sessions.begin(token, self.new_owner(), self.meta.time_ms);
+        }
+    }
+}

@@ -1,0 +1,192 @@
+//! Folds one effect: runs it on the base, lists the conflicts that it causes, and leaves its mark.
+
+use quorate_data::encodings::EncodingRules;
+use quorate_data::number::{I64_TEXT_BYTES_MAX, format_f64};
+use quorate_data::value::{Parts, Value};
+use quorate_inject::{Bug, is_injected};
+
+use super::conflicts::{Conflict, Conflicts, LostValue, Reason};
+use super::effect::{Effect, Op, dump, number};
+use super::history::{Fold, KeyHistory};
+use super::marks::{Mark, Marks, Place, until};
+use super::run::{Stored, expire, fits, has_member, only_removes, removes_elements, run};
+use crate::state::key::Key;
+
+/// A conflict keeps an overwritten collection of up to this many fields and bytes.
+const LOST_COLLECTION_MAX: (usize, usize) = (4096, 1 << 20);
+/// Beyond this many members with marks, the removal of a member that is missing or was just written leaves none. A collection whose
+/// members come and go would otherwise grow with the writes of a partition.
+const MARKED_MEMBERS_MAX: usize = 4096;
+
+/// Lists the conflicts of one effect.
+struct Judge<'a> {
+    db: usize,
+    key: &'a Key,
+    effect: &'a Effect,
+    rules: &'a EncodingRules,
+    conflicts: &'a mut Conflicts,
+}
+
+impl Judge<'_> {
+    fn list(&mut self, reason: Reason, loser: Option<&Mark>, value: LostValue) {
+        let is_unlisted = match reason {
+            Reason::Expires => is_injected(Bug::ShortenedWriteUnlisted),
+            Reason::Refused => is_injected(Bug::RefusedEffectUnlisted),
+            _ => loser.is_some_and(Mark::is_deletion) && is_injected(Bug::LostRemovalUnlisted),
+        };
+        let (db, key, winner) = (self.db, self.key.clone(), loser.map(|_| self.effect.clone()));
+        let (loser, writes) = loser.map_or((self.effect.clone(), 1), |mark| (mark.last.clone(), mark.writes));
+        if !is_unlisted {
+            self.conflicts.add(Conflict { db, key, reason, loser, writes, value, winner });
+        }
+    }
+
+    /// Lists the write of a mark that the effect replaces, unless it had seen that write.
+    fn overwritten(&mut self, mark: &Mark, value: Option<&Value>) {
+        let lost = match value {
+            _ if !self.effect.contests(&mark.last) => None,
+            _ if mark.is_removal() => (!only_removes(self.effect.op())).then_some(LostValue::None),
+            value => value.and_then(|value| lost_value(&mark.last, value, self.rules)),
+        };
+        if let Some(lost) = lost {
+            self.list(Reason::Overwritten, Some(mark), lost);
+        }
+    }
+
+    /// Lists the writes of a whole value of which the effect replaces a member or some bits.
+    fn overwritten_in_part(&mut self, marks: &Marks, place: &Place<'_>, value: &Value) {
+        let effect = self.effect;
+        let is_part = match place {
+            Place::Member(member) => effect.op() != Op::MemberTtl && marks.of_member(member).is_empty(),
+            Place::Bits(_) => true,
+            Place::Value | Place::Ttl => false,
+        };
+        for mark in marks.of_value().filter(|mark| is_part && !effect.saw(&mark.last)) {
+            let is_equal = |lost: &LostValue| match lost {
+                LostValue::Text(old) => effect.op() == Op::SAdd || effect.parse().1.get(1) == Some(&&old[..]),
+                _ => false,
+            };
+            // A write such as ZADD XX relies on a member that the whole value has removed.
+            let returns = effect.is_conditional() && !only_removes(effect.op());
+            if let Some(lost) = lost_value(effect, value, self.rules)
+                .or(returns.then_some(LostValue::None))
+                .filter(|lost| effect.is_conditional() || !is_equal(lost))
+            {
+                self.list(Reason::Overwritten, Some(mark), lost);
+            }
+        }
+    }
+
+    /// Lists the writes that the effect makes expire earlier.
+    fn shortened(&mut self, marks: &mut Marks, place: &Place<'_>, expiry_ms: u64, args: &[&[u8]]) {
+        let effect = self.effect;
+        let mut shortened = |mark: &Mark| {
+            if effect.contests(&mark.last) && !mark.is_deletion() {
+                self.list(Reason::Expires, Some(mark), LostValue::None);
+            }
+        };
+        match (effect.op(), place) {
+            (Op::Ttl, _) => marks.shorten(until(expiry_ms), shortened),
+            (Op::MemberTtl, Place::Member(member)) => {
+                let is_shorter =
+                    |mark: &&Mark| until(number(args, 2)) < until(number(&mark.last.parse().1, 2));
+                marks.of_member(member).iter().filter(is_shorter).for_each(&mut shortened);
+            }
+            _ => {}
+        }
+    }
+}
+
+impl KeyHistory {
+    /// See the module.
+    pub(super) fn fold_one(&mut self, effect: Effect, fold: &mut Fold<'_>) {
+        let (rules, marks_deletions) = (fold.rules, fold.follows_merge_rules);
+        let has_expired = expire(&mut self.base, effect.time_ms, rules);
+        let (op, (expiry_ms, args)) = (effect.op(), effect.parse());
+        let place = Place::of(op, &args);
+        let mut judge =
+            Judge { db: self.db, key: &self.key, effect: &effect, rules, conflicts: fold.conflicts };
+        let is_transient = |marks: &Marks| {
+            marks.member_count() > MARKED_MEMBERS_MAX
+                && matches!(place, Place::Member(member)
+                    if !marks.of_member(member).is_empty() || !has_member(self.base.as_ref(), &args, rules))
+        };
+        let marks_deletion = marks_deletions
+            && (op.is_deletion() && !self.marks.as_deref().is_some_and(is_transient) || removes_elements(op));
+        match (&self.base, &mut self.marks) {
+            (Some(Stored { value, .. }), Some(marks)) if fits(op, value) => {
+                if replaces(op) {
+                    if marks_deletions {
+                        judge.overwritten_in_part(marks, &place, value);
+                    }
+                    marks.replace(op, &place, |mark| judge.overwritten(mark, Some(value)));
+                }
+                judge.shortened(marks, &place, expiry_ms, &args);
+            }
+            (None, Some(marks)) if marks_deletions && !has_expired => match op {
+                Op::Put => marks.replace(op, &place, |mark| judge.overwritten(mark, None)),
+                _ => marks.keep_deletions(),
+            },
+            (None, marks) => *marks = None,
+            _ => {}
+        }
+        let existed = self.base.is_some();
+        let old = self.base.take_if(|_| op.is_whole());
+        let is_done = run(&mut self.base, &effect, rules) || existed && op == Op::Del;
+        let written = self.base.as_ref().filter(|_| is_done && !only_removes(op));
+        let is_cut_short = |base: &Stored| {
+            let member_ms = |member| until(base.value.expiry_of(member).unwrap_or(0));
+            until(base.expiry_ms) < until(expiry_ms)
+                || matches!(place, Place::Member(member) if member_ms(member) < until(number(&args, 2)))
+        };
+        if !is_done {
+            judge.list(Reason::Refused, None, LostValue::None);
+        } else if written.is_some_and(is_cut_short) {
+            judge.list(Reason::Expires, None, LostValue::None);
+        }
+        if let Some(marks) =
+            self.marks.as_mut().filter(|_| written.is_some() && !matches!(op, Op::Ttl | Op::MemberTtl))
+        {
+            marks.undo_deletions(&place, |mark| judge.overwritten(mark, None));
+        }
+        // A deletion does not expire.
+        if let Some(until_ms) =
+            written.map(|base| until(base.expiry_ms)).or((marks_deletion && is_done).then_some(0))
+        {
+            drop(args);
+            self.marks.get_or_insert_default().add(Mark { last: effect, writes: 1, until_ms });
+        }
+        fold.discard(old);
+    }
+}
+
+/// Whether an operation leaves nothing of earlier writes to its place.
+fn replaces(op: Op) -> bool {
+    use Op::*;
+    op.is_whole()
+        || op.is_deletion()
+        || matches!(op, Ttl | SetRange | SetBits | HSet | SAdd | ZAdd | MemberTtl)
+}
+
+/// What a value holds at the place of an effect. `None` if that member has expired.
+fn lost_value(effect: &Effect, value: &Value, rules: &EncodingRules) -> Option<LostValue> {
+    Some(match (Place::of(effect.op(), &effect.parse().1), value) {
+        (Place::Member(field), Value::Hash(hash)) => LostValue::Text(hash.get(rules, field)?.to_vec()),
+        (Place::Member(member), Value::SortedSet(set)) => {
+            LostValue::Text(format_f64(set.score(rules, member)?).into_bytes())
+        }
+        (Place::Member(member), _) => {
+            value.has_member(rules, member).then(|| LostValue::Text(member.to_vec()))?
+        }
+        (Place::Ttl | Place::Bits(_), _) => LostValue::None,
+        (Place::Value, value) => match value.parts() {
+            Parts::String(string) => LostValue::Text(string.bytes(&mut [0; I64_TEXT_BYTES_MAX]).to_vec()),
+            Parts::Collection(collection) => {
+                let (fields_max, bytes_max) = LOST_COLLECTION_MAX;
+                let is_small = collection.field_count() <= fields_max
+                    && collection.fields_from(0).map(|field| field.len()).sum::<usize>() <= bytes_max;
+                is_small.then(|| dump(value)).flatten().map_or(LostValue::None, LostValue::Dump)
+            }
+        },
+    })
+}

@@ -1,0 +1,169 @@
+//! What regions share beside their keys, and the lost-writes file of a removed region.
+
+use quorate_keyspace::regions::{Change, Request, VoidWrites};
+use quorate_resp::{Decoder, Limits};
+
+use super::group::{Group, assert_same, contents};
+use super::{EAST, WEST};
+
+fn switch_to_west(group: &mut Group) {
+    assert_eq!(group.change(EAST, Change::Switch("west".into())), "0");
+    group.settle();
+}
+
+#[test]
+pub(crate) fn the_result_of_a_request_moves_with_the_home() {
+    let mut group = Group::new(2);
+    let session = group.run(EAST, "ONCE");
+    let [debit, transfer] =
+        [format!("ONCE {session} 1 DECRBY home:a 10"), format!("ONCE {session} 2; DECR home:a; INCR home:b")];
+    let replies = [group.run(EAST, &debit), group.run(EAST, &transfer)];
+    let north = group.add_cluster();
+    group.join(north);
+    group.settle();
+    for (from, to, name) in [(EAST, WEST, "west"), (WEST, north, "north")] {
+        assert_eq!(group.change(from, Change::Switch(name.into())), "0");
+        group.settle();
+        group.restart(to);
+        assert_eq!([group.run(to, &debit), group.run(to, &transfer)], replies);
+    }
+    assert_eq!(group.run(north, &format!("ONCE {session} 3 INCR home:b")), "2");
+}
+
+#[test]
+fn one_writer_of_a_shared_key_runs_the_requests_of_a_session() {
+    let mut group = Group::new(2);
+    let request = format!("ONCE {} 1 INCR n", group.run(WEST, "ONCE"));
+    assert!(group.run(EAST, &request).starts_with("-CLUSTERDOWN REGION"), "its node forwards it");
+    assert_eq!(group.run(WEST, &request), "1");
+    assert_eq!(group.writers("n", &[EAST]), "0");
+    group.settle();
+    assert_eq!([group.run(EAST, &request), group.merged("GET n")], ["1", "\"1\""]);
+}
+
+#[test]
+fn a_capture_moves_with_the_home_of_its_stream() {
+    for level in [7, 8] {
+        let mut group = Group::at_level(level, 2);
+        assert_eq!(group.run(EAST, "XCFGSET home:changes CAPTURE user:*"), "+OK");
+        group.run(WEST, "SET user:1 1");
+        group.settle();
+        let stopped = group.regions[EAST].leader.keyspace.stopped_by(&Change::Switch("west".into()));
+        assert_eq!(stopped.len(), usize::from(level == 7), "{stopped:?}");
+        group.regions.iter_mut().for_each(|region| region.leader.level = 8);
+        group.settle();
+        switch_to_west(&mut group);
+        group.run(EAST, "SET user:2 1");
+        assert_eq!(group.merged("XLEN home:changes"), "2");
+        group.run(WEST, "DEL home:changes");
+        group.settle();
+        assert!(
+            group.regions.iter().all(|region| region
+                .leader
+                .keyspace
+                .capture_targets(b"user:1")
+                .next()
+                .is_none())
+        );
+    }
+}
+
+#[test]
+fn a_change_of_writers_names_the_jobs_and_captures_that_it_stops() {
+    let mut group = Group::new(2);
+    group.run(EAST, "XCFGSET home:changes CAPTURE user:*");
+    group.run_args(EAST, &[b"QADD", b"home:cron", b"INCR runs", b"CALL", b"ID", b"tick", b"EVERY", b"90000"]);
+    let stopped = |prefix: &str, writers: &[&str]| {
+        let writers = writers.iter().map(|name| (*name).to_owned()).collect();
+        group.regions[EAST].leader.keyspace.stopped_by(&Change::Writers(prefix.into(), writers))
+    };
+    assert_eq!(
+        stopped("home:", &[]),
+        ["the capture into home:changes in database 0", "the queue home:cron in database 0"]
+    );
+    assert_eq!(stopped("runs", &["west"]), ["the job tick of the queue home:cron in database 0"]);
+    assert_eq!([stopped("home:", &["west"]), stopped("other", &["west"])].concat(), [""; 0]);
+}
+
+/// Removes east, which is cut off, and returns the commands of its lost-writes file.
+fn take_over_from_east(group: &mut Group) -> Vec<Vec<Vec<u8>>> {
+    group.change(WEST, Change::Takeover(vec!["east".into()]));
+    group.pass(500, 100);
+    let identity = group.regions[EAST].state().identity();
+    let last = group.regions[WEST].state().last_of_removed(identity.1).unwrap();
+    group.request(EAST, &Request::Removed { identity, last }, &[]);
+    let (east, mut void, mut writes) = (&group.regions[EAST], VoidWrites::default(), Vec::new());
+    for (_, changeset) in east.changesets.range((identity.1, last + 1)..=(identity.1, u64::MAX)) {
+        writes.extend(void.push(&east.leader.keyspace, changeset, 0));
+    }
+    writes.extend(void.finish(&east.leader.keyspace));
+    let line = |(_, bytes): (usize, Vec<u8>)| {
+        let mut decoder = Decoder::new(Limits::default());
+        decoder.feed(&bytes);
+        decoder.next().unwrap().unwrap().iter().map(|word| word.to_vec()).collect()
+    };
+    writes.into_iter().flatten().map(line).collect()
+}
+
+fn replay(group: &mut Group, lines: &[Vec<Vec<u8>>]) {
+    for line in lines {
+        let reply = group.run_args(WEST, &Vec::from_iter(line.iter().map(Vec::as_slice)));
+        assert!(!reply.starts_with('-'), "{}: {reply}", line.join(&b' ').escape_ascii());
+    }
+}
+
+#[test]
+fn the_lost_writes_file_repeats_the_void_writes() {
+    let writes = [
+        "SET s v PX 9000000",
+        "INCR n; EXPIRE n 9000; INCRBYFLOAT n 0.5",
+        "APPEND t x; SETRANGE t 3 y; SETBIT t 70 1; BITFIELD t INCRBY u8 8 3",
+        "PFADD u a b",
+        "HSETEX h EX 9000 FIELDS 1 f 1; HINCRBY h g 2; HDEL h old; HPERSIST h FIELDS 1 f; HEXPIRE h 8000 FIELDS 1 g",
+        "SADDEX set EX 9000 MEMBERS 2 a b; SREM set b; SUNIONSTORE union set",
+        "ZADD z 1 a 2 b; ZADD z GT 5 a; ZINCRBY z 1 b; ZPOPMIN z",
+        "LPOP l; RPOP l; LSET l 0 x; LINSERT l AFTER x y; LREM l 1 c; RPUSH l e f g; LTRIM l 1 -1; LTRIM l 0 2; LPUSH home:l a; LSET home:l 0 b",
+        "XADD x 5-1 f v; XADD x 6-1 f v; XDEL x 5-1",
+        "RENAME old new; DEL s2",
+    ];
+    for is_once in [false, true] {
+        let mut group = Group::new(2);
+        group.run(EAST, "RPUSH l a b c d; HSET h old 1; SET old 1; SET s2 1");
+        let session = group.run(EAST, "ONCE");
+        group.settle();
+        group.cut(EAST, WEST);
+        for (n, lines) in (1..).zip(writes) {
+            let reply = group
+                .run(EAST, &if is_once { format!("ONCE {session} {n}; {lines}") } else { lines.to_owned() });
+            assert!(!reply.contains("-ERR"), "{lines}: {reply}");
+        }
+        let (expected, lines) = (contents(&group.regions[EAST].leader), take_over_from_east(&mut group));
+        assert!(!is_once || lines.len() == writes.len());
+        replay(&mut group, &lines);
+        assert_same(&expected, &contents(&group.regions[WEST].leader), "east and the replay");
+    }
+}
+
+#[test]
+fn the_replay_skips_a_retried_request_and_adds_the_void_jobs() {
+    let mut group = Group::new(2);
+    group.run(EAST, "QADD home:q old");
+    let session = group.run(WEST, "ONCE");
+    group.settle();
+    group.cut(EAST, WEST);
+    let [retried, late] = [1, 2].map(|n| format!("ONCE {session} {n} DECRBY home:balance {}", 10 * n));
+    [&retried, &late, "QADD home:q new", "QADD home:other first", "LOCK home:lock 9000"]
+        .iter()
+        .for_each(|line| _ = group.run(EAST, line));
+    let lines = take_over_from_east(&mut group);
+    assert_eq!(group.run(WEST, &retried), "-10");
+    // The session no longer has that number.
+    (3..400).for_each(|n| _ = group.run(WEST, &format!("ONCE {session} {n} INCR other")));
+    replay(&mut group, &lines);
+    assert_eq!(
+        [group.read(WEST, "GET home:balance"), group.read(WEST, "EXISTS home:lock")],
+        ["\"-30\"", "0"]
+    );
+    let jobs = group.run(WEST, "QPOP home:q 9000 COUNT 9; QPOP home:other 9000");
+    assert_eq!(["old", "new", "first"].map(|text| jobs.matches(text).count()), [1; 3], "{jobs}");
+}

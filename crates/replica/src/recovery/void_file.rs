@@ -1,0 +1,71 @@
+//! The lost-writes file of an active-active region that is no member any more (R160).
+//!
+//! A node writes one for each membership. The file `void-writes-saved` names the last such membership, so that an operator may move or
+//! delete the lost-writes file.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use quorate_env::{Disk, Op};
+use quorate_keyspace::lost_writes::Commands;
+use quorate_keyspace::regions::RegionId;
+
+use super::dropped::{lost_writes_name, next_number};
+use super::rewind::command_file::CommandFile;
+
+const MARKER: &str = "void-writes-saved";
+
+/// See the module. All methods block.
+pub struct VoidFile<'a> {
+    disk: &'a dyn Disk,
+    dir: &'a Path,
+    membership: String,
+    file: Option<CommandFile<'a>>,
+}
+
+impl<'a> VoidFile<'a> {
+    pub(crate) fn new(disk: &'a dyn Disk, dir: &'a Path, (group, region): (u64, RegionId)) -> Self {
+        Self { disk, dir, membership: format!("{group:016x}-{region:x}\n"), file: None }
+    }
+
+    /// Whether this node has finished it before.
+    #[must_use]
+    pub fn is_saved(&self) -> bool {
+        self.disk.read(&self.dir.join(MARKER), 0, 64).is_ok_and(|bytes| bytes == self.membership)
+    }
+
+    /// Appends writes.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn add(&mut self, writes: Vec<Commands>) -> io::Result<()> {
+        match &mut self.file {
+            _ if writes.is_empty() => Ok(()),
+            Some(file) => file.add_all(writes, false),
+            none => none.insert(CommandFile::create(self.disk, self.dir)?).add_all(writes, false),
+        }
+    }
+
+    /// Makes the file durable under its name, if it has any write.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn finish(self, is_complete: bool) -> io::Result<()> {
+        if let Some(file) = self.file {
+            file.finish(
+                self.dir.join(lost_writes_name(next_number(&self.disk.list(self.dir)?), is_complete)),
+            )?;
+        }
+        let marker = self.dir.join(MARKER);
+        let path: Arc<Path> = marker.with_extension("new").into();
+        self.disk.run(vec![
+            Op::Create { path: path.to_path_buf(), len: 0 },
+            Op::Write { path: path.clone(), offset: 0, bufs: vec![self.membership.into()] },
+            Op::Sync { path: path.clone() },
+            Op::Close { path: path.clone() },
+            Op::Rename { from: path.to_path_buf(), to: marker },
+            Op::SyncDir { path: self.dir.to_path_buf() },
+        ])
+    }
+}

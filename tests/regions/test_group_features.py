@@ -1,0 +1,71 @@
+"""What active-active regions share beside their keys: messages, confirmations, snapshots and Redis replicas."""
+
+import pytest
+from cluster import eventually
+from test_active_regions import group, merge, order, refused, region  # noqa: F401
+from test_transfer import arrives, beside  # noqa: F401
+from transfer import contents
+
+pytestmark = pytest.mark.slow_elections
+# ruff: noqa: F811
+
+
+def test_messages_cross_regions_with_a_forwarded_transaction_or_the_setting(region):
+    east, west = region("east"), region("west")
+    group(east, west)
+    with west.connect(timeout=60) as subscriber, west.connect(timeout=60) as c:
+        subscriber.call("SUBSCRIBE", "news")
+        east.call("PUBLISH", "news", "local")
+        c.pipeline([("MULTI",), ("SET", "home:result", 1), ("PUBLISH", "news", "done"), ("EXEC",)])
+        assert subscriber.receive()[2] == b"done"
+        east.call("CONFIG", "SET", "region-pubsub", "global")
+        east.call("PUBLISH", "news", "global")
+        assert subscriber.receive()[2] == b"global"
+
+
+def test_wait_and_snapshots_cover_forwarded_writes(region):
+    east, west, north = region("east"), region("west"), region("north")
+    group(east, west, north)
+    with west.connect(timeout=60) as c:
+        for n in range(1, 6):
+            assert c.pipeline([("INCR", "home:n"), ("QUORATE", "REGION", "WAIT", 2, 50_000)]) == [n, 2]
+            with north.connect() as reader:
+                assert reader.pipeline([("READONLY",), ("GET", "home:n")])[1] == b"%d" % n
+        c.call("SET", "home:own", "mine")
+        eventually(lambda: c.call("QUORATE", "SNAPSHOT"), "the snapshot opens")
+        assert c.call("GET", "home:own") == b"mine"
+
+
+def test_a_request_runs_once_although_its_home_moves(region):
+    east, west = region("east"), region("west")
+    group(east, west)
+    requests = [("ONCE", node.call("ONCE"), 1, "INCR", key) for node in (east, west) for key in (f"home:{node.port}", f"shared:{node.port}")]
+    assert [west.call(*request) for request in requests] == [1] * 4
+    order(east, "SWITCH", "west")
+    for node in (east, west):
+        assert [eventually(lambda node=node, request=request: node.call(*request), "the retry is answered") for request in requests] == [1] * 4
+
+
+def test_writers_names_the_job_that_it_would_stop(region):
+    east, west = region("east"), region("west")
+    group(east, west)
+    east.call("QADD", "home:cron", "INCR runs", "CALL", "ID", "tick", "EVERY", 600_000)
+    merge(east, west)
+    refused(west, "would stop the queue home:cron", "QUORATE", "REGION", "WRITERS", "home:", "east", "west")
+    assert "it stops the queue home:cron" in order(west, "WRITERS", "home:", "east", "west", "FORCE")
+
+
+def test_a_redis_replica_follows_the_writes_of_both_regions(region, beside):
+    east, west = region("east"), region("west")
+    group(east, west)
+    replica = beside.redis("valkey", "propagation-error-behavior panic").follow(east)
+    lines = ["RPUSH l a b c", "LPOP l", "LSET l 0 x", "LTRIM l 0 5", "APPEND t x", "INCRBYFLOAT f 0.1", "ZINCRBY z 1.5 m", "ZADD z GT 3 n", "HINCRBY h f 2"]
+    lines += ["SADD s a b", "SPOP s", "SETBIT b 9 1", "PEXPIRE t 900000", "XADD x * f v", "LINSERT l BEFORE x y", "LREM l 1 y"]
+    for writers in ([west], [east, west], [west]):
+        for line in lines:
+            for node in writers:
+                node.call(*line.split())
+            east.call("QUORATE", "REGION", "WAIT", 1, 1)
+        merge(east, west)
+        arrives(east, replica)
+        assert contents(replica) == contents(east)
