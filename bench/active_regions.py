@@ -149,7 +149,12 @@ def capped_list(args: argparse.Namespace) -> None:
     merge(args, f"a list capped at {KEY_COUNT:,} elements", load, PARTITION_WRITES // 10, lambda port: call(port, "LRANGE", "feed", "0", "-1"), *setup)
 
 
-PARTS = {"cost": cost, "partition": partial(partition, keys=KEY_COUNT), "many-keys": partial(partition, keys=PARTITION_WRITES), "capped-list": capped_list}
+PARTS: dict[str, Callable[[argparse.Namespace], None]] = {
+    "cost": cost,
+    "partition": partial(partition, keys=KEY_COUNT),
+    "many-keys": partial(partition, keys=PARTITION_WRITES),
+    "capped-list": capped_list,
+}
 
 if __name__ == "__main__":
     run_parts(argparse.ArgumentParser(description=__doc__), PARTS, ",".join(PARTS), 4)

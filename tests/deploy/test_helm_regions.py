@@ -163,7 +163,7 @@ def exchange_writes(east, west):
 
 
 def remove_west(east, west):
-    east.order("TAKEOVER", "west")
+    east.order("TAKEOVER", "west", "FORCE")
     eventually(lambda: west.role() == "removed", "west learns of its removal", timeout=120)
 
 

@@ -39,7 +39,7 @@ const BUGS: &[(Bug, Test)] = &[
         Bug::CheckpointCountsAsData,
         Test::Rule(regions::memory_in_a_partition_follows_the_keys_and_is_not_evictable),
     ),
-    (Bug::EqualWritesUnlisted, Test::Rule(regions::pairs::no_pair_of_string_writes_loses_one_unlisted)),
+    (Bug::EqualWritesUnlisted, Test::Rule(regions::the_merge_rules_of_the_manual_hold)),
     (Bug::LostRemovalUnlisted, Test::Rule(regions::the_merge_rules_of_the_manual_hold)),
     (Bug::OnceResultStays, Test::Rule(regions::shared_state::the_result_of_a_request_moves_with_the_home)),
     (

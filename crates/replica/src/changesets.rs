@@ -23,7 +23,6 @@ use quorate_keyspace::regions::{Changeset, RegionId};
 use tokio::sync::Notify;
 
 use crate::durable::durable;
-use crate::recovery::void_file::VoidFile;
 
 /// The directory within the data directory.
 const DIRECTORY: &str = "changesets";
@@ -370,10 +369,9 @@ impl Changesets {
         self.state.borrow().bytes.get(&region).copied().unwrap_or(0)
     }
 
-    /// The file for the void writes of a membership: a group and this region's ID in it.
-    #[must_use]
-    pub fn void_file(&self, identity: (u64, RegionId)) -> VoidFile<'_> {
-        VoidFile::new(&*self.disk, self.dir.parent().expect("it is in the data directory"), identity)
+    /// The disk and the data directory.
+    pub(crate) fn data_dir(&self) -> (&dyn Disk, &Path) {
+        (&*self.disk, self.dir.parent().expect("it is in the data directory"))
     }
 
     /// The approximate size of a region's changesets after a number.

@@ -343,7 +343,7 @@ fn bugs_of_active_active_regions_are_caught() {
     prove(active_regions::SCENARIOS, |bug| match bug {
         Bug::EffectsInArrivalOrder => Promise::Converged,
         Bug::RegionSplitsItsLog | Bug::EvictsWithoutAsking => Promise::Assertions,
-        Bug::ChangesetsNotFlushed => Promise::Heals,
+        Bug::ChangesetsNotFlushed | Bug::LinkTrustsAddress | Bug::ForkedRegionServes => Promise::Heals,
         _ => Promise::Accounted,
     });
 }

@@ -61,8 +61,9 @@ fn unless_retried(token: u64, request: &Executed, write: &Write) -> Line {
         format!("{:x}", request.hash),
     ];
     let mut all = Line::from(head.map(String::into_bytes));
+    let calls = SCRIPTS.map(|source| script(source, b"", []));
     for (db, line) in write {
-        let words = match SCRIPTS.iter().position(|source| line[0] == b"EVAL" && line[1] == *source) {
+        let words = match calls.iter().position(|call| line.starts_with(&call[..2])) {
             Some(at) => [&[(at + 1).to_string().into_bytes()], &line[3..]].concat(),
             None => line.clone(),
         };

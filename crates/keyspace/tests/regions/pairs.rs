@@ -158,7 +158,14 @@ fn contents(replica: &Replica, pair: usize) -> (Items, String) {
                         None,
                     )
                 };
-                all("XRANGE KEY - +").iter().map(entry).collect()
+                let (entries, info) = (all("XRANGE KEY - +"), all("XINFO STREAM KEY"));
+                let last_id = info
+                    .chunks(2)
+                    .find(|field| text(&field[0]) == "last-generated-id")
+                    .map(|field| text(&field[1]));
+                // XSETID changes nothing else.
+                order += &last_id.filter(|id| id.len() < 9).unwrap_or_default();
+                entries.iter().map(entry).collect()
             }
             _ => {
                 let pairs = all(if kind == "hash" { "HGETALL KEY" } else { "ZRANGE KEY 0 -1 WITHSCORES" });
@@ -263,7 +270,9 @@ fn forms(command: &'static Command, create: &str, most: usize) -> Vec<Line> {
         format!("{create};EXPIRE KEY 50000;SEXPIRE KEY 50000 MEMBERS 1 a;ZEXPIRE KEY 50000 MEMBERS 1 a");
     let starts = [setup(create, &KEYS), setup(create, &KEYS[1..]), setup(&with_ttls, &KEYS)];
     let of_key = |server: &Replica| {
-        Vec::from_iter(contents(server, 0).0.into_iter().filter(|(item, _)| item.starts_with("0 KEY")))
+        let (items, order) = contents(server, 0);
+        let last_id = Some(order).filter(|_| command.group == Family::Stream);
+        (Vec::from_iter(items.into_iter().filter(|(item, _)| item.starts_with("0 KEY"))), last_id)
     };
     let unchanged = starts.each_ref().map(|start| of_key(&server_after(&Vec::from_iter(start)).0));
     let (mut found, mut seen) = (BTreeMap::<Line, Vec<Line>>::new(), BTreeSet::new());
@@ -376,7 +385,7 @@ fn check_type(families: &[Family], create: &str) {
 }
 
 #[test]
-pub(crate) fn no_pair_of_string_writes_loses_one_unlisted() {
+fn no_pair_of_string_writes_loses_one_unlisted() {
     TYPES[..2].iter().for_each(|(families, create)| check_type(families, create));
 }
 

@@ -13,6 +13,7 @@ use quorate_keyspace::regions::RegionId;
 
 use super::dropped::{lost_writes_name, next_number};
 use super::rewind::command_file::CommandFile;
+use crate::changesets::Changesets;
 
 const MARKER: &str = "void-writes-saved";
 
@@ -25,7 +26,10 @@ pub struct VoidFile<'a> {
 }
 
 impl<'a> VoidFile<'a> {
-    pub(crate) fn new(disk: &'a dyn Disk, dir: &'a Path, (group, region): (u64, RegionId)) -> Self {
+    /// The file for a membership: a group, and this region's ID in it.
+    #[must_use]
+    pub fn new(changesets: &'a Changesets, (group, region): (u64, RegionId)) -> Self {
+        let (disk, dir) = changesets.data_dir();
         Self { disk, dir, membership: format!("{group:016x}-{region:x}\n"), file: None }
     }
 

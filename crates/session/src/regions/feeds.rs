@@ -192,15 +192,13 @@ impl Feeds {
         let (inboxes, all) = (self.inboxes.borrow(), self.arrivals.borrow());
         let link = |(&(target, region), live): (&Place, &Arrivals)| {
             // The inbox of the live state stays full during a rebuild.
-            let arrivals = all
-                .get(&(Target::Rebuild, region))
-                .filter(|rebuild| rebuild.direct > live.direct)
-                .unwrap_or(live);
+            let arrivals = all.get(&(Target::Rebuild, region)).unwrap_or(live);
             let inbox = inboxes.get(&(target, region)).filter(|_| target == Target::Live)?;
             let state = match inbox.changesets.front() {
                 Some(next) if regions.contradicts(next) => LinkState::Diverged,
                 None if arrivals.is_newer => LinkState::NewerVersion,
-                None if arrivals.any.elapsed() > status::UNREACHABLE_AFTER => LinkState::Down,
+                _ if arrivals.is_newer => LinkState::Direct,
+                _ if arrivals.any.elapsed() > status::UNREACHABLE_AFTER => LinkState::Down,
                 _ if arrivals.is_relayed => LinkState::Relayed,
                 _ => LinkState::Direct,
             };
@@ -264,7 +262,10 @@ impl Feeds {
             }
             Ok(Pulled::Newer) => self.note(place, |arrivals| arrivals.is_newer = true),
             Ok(Pulled::Removed(last)) => self.removed_after.set(Some(last)),
-            Err(error) => tracing::debug!(region = place.1, %error, "no changesets were fetched"),
+            Err(error) => {
+                tracing::debug!(region = place.1, %error, "no changesets were fetched");
+                self.note(place, |arrivals| arrivals.is_newer &= !is_direct);
+            }
         }
     }
 

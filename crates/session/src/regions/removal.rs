@@ -7,6 +7,7 @@ use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::regions::{Regions, Request, VoidWrites};
 use quorate_keyspace::{CommandError, fork_time_of};
+use quorate_replica::recovery::void_file::VoidFile;
 
 use super::CHECK_INTERVAL;
 use super::identity::{ANY_REGION, Answer, Membership, OTHER_GROUP, Position};
@@ -74,7 +75,7 @@ impl Node {
         };
         let Some(before @ (true, identity, last)) = state() else { return Ok(()) };
         let (mut file, mut writes, me) =
-            (self.changesets.void_file(identity), VoidWrites::default(), identity.1);
+            (VoidFile::new(&self.changesets, identity), VoidWrites::default(), identity.1);
         if file.is_saved() {
             return Ok(());
         }
@@ -125,7 +126,7 @@ impl Node {
     /// The membership whose void writes this node has yet to save.
     fn has_unsaved_writes(&self) -> bool {
         let removed = self.with_regions(|regions| regions.is_removed().then(|| regions.identity())).flatten();
-        removed.is_some_and(|identity| !self.changesets.void_file(identity).is_saved())
+        removed.is_some_and(|identity| !VoidFile::new(&self.changesets, identity).is_saved())
     }
 
     /// Makes sure that this node has saved the void writes, before a first copy from these addresses replaces the data.

@@ -16,7 +16,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::RefusedEffectUnlisted, partition, 2),
     (Bug::ChangesetsNotFlushed, restart_in_partition, 1),
     (Bug::RegionSplitsItsLog, separate_logs, 1),
-    (Bug::LinkTrustsAddress, |seed| disaster(seed, &[1, 1], |operator| operator.lose_disks(0)), 3),
+    (Bug::LinkTrustsAddress, |seed| disaster(seed, &[1, 1], |operator| operator.lose_disks(0)), 6),
     (Bug::ForkedRegionServes, recovery, 1),
     (Bug::VoidChosenByNumber, |seed| disaster(seed, &[1, 1], |operator| operator.roll_back(1)), 4),
     (Bug::EvictsWithoutAsking, eviction, 1),
@@ -35,15 +35,15 @@ fn recovery(seed: u64) -> Vec<Violation> {
 
 /// East reads some keys all the time, and west is short of memory now and then, also in a partition.
 fn eviction(seed: u64) -> Vec<Violation> {
-    let memory = || if quorate_env::wall_ms() % 200 < 20 { (1 << 20) + 200 } else { 0 };
+    let memory = || if quorate_env::wall_ms() % 500 < 20 { (1 << 20) + 200_000 } else { 0 };
     let settings =
         Settings { memory: Some(memory), ..Settings::default() }.with("maxmemory-policy", "allkeys-lru");
     let mut regions = ActiveRegions::new(seed, 2, 1, 30 * MS, settings.with("maxmemory-samples", "64"));
     let line = |text: String| Vec::from_iter(text.split(' ').map(str::to_owned));
-    let [hot, cold] = [("hot", 20), ("cold", 400)]
+    let [hot, cold] = [("hot", 20), ("cold", 150)]
         .map(|(name, keys)| Vec::from_iter((0..keys).map(|n| format!("{name}:{n}"))));
     for (r, keys) in [(0, &hot), (1, &cold)] {
-        regions.call(r, &Vec::from_iter(keys.iter().map(|key| line(format!("SETRANGE {key} 1000 x")))));
+        regions.call(r, &Vec::from_iter(keys.iter().map(|key| line(format!("SETRANGE {key} 30000 x")))));
         regions.run_for(3 * SECOND);
     }
     for turn in 0..30 {
@@ -59,7 +59,7 @@ fn eviction(seed: u64) -> Vec<Violation> {
     regions.insist(1, "QUORATE REGION WAIT 1 9000");
     let [hot, cold] =
         [hot, cold].map(|keys| regions.insist(0, &format!("EXISTS {}", keys.join(" "))).as_int());
-    assert!(hot == Some(20) && cold < Some(400), "{hot:?} keys in use and {cold:?} others are left");
+    assert!(hot == Some(20) && cold < Some(150), "{hot:?} keys in use and {cold:?} others are left");
     Vec::new()
 }
 
