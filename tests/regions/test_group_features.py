@@ -2,7 +2,7 @@
 
 import pytest
 from cluster import eventually
-from test_active_regions import group, merge, order, refused, region  # noqa: F401
+from test_active_regions import group, merge, order, refused, region, states  # noqa: F401
 from test_transfer import arrives, beside  # noqa: F401
 from transfer import contents
 
@@ -18,6 +18,8 @@ def test_messages_cross_regions_with_a_forwarded_transaction_or_the_setting(regi
         east.call("PUBLISH", "news", "local")
         c.pipeline([("MULTI",), ("SET", "home:result", 1), ("PUBLISH", "news", "done"), ("EXEC",)])
         assert subscriber.receive()[2] == b"done"
+        c.call("ONCE", east.call("ONCE"), 1, "EVAL", "redis.call('INCR', KEYS[1]) redis.call('PUBLISH', 'news', 'once')", 1, "shared")
+        assert subscriber.receive()[2] == b"once"
         east.call("CONFIG", "SET", "region-pubsub", "global")
         east.call("PUBLISH", "news", "global")
         assert subscriber.receive()[2] == b"global"
@@ -69,3 +71,18 @@ def test_a_redis_replica_follows_the_writes_of_both_regions(region, beside):
         merge(east, west)
         arrives(east, replica)
         assert contents(replica) == contents(east)
+
+
+def test_a_full_cache_that_is_cut_off_keeps_old_and_new_keys(region):
+    east, west = region("east"), region("west")
+    group(east, west)
+    old, new = ([f"{name}:{n}" for n in range(50)] for name in ("old", "new"))
+    east.call("MSET", *(word for key in old for word in (key, "x" * 20_000)))
+    merge(east, west)
+    for node in (east, west):
+        node.link.cut()
+    eventually(lambda: states(east)["west"] == "unreachable", "east notices")
+    east.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", int(east.info("memory")["used_memory"]) - 500_000)
+    for key in new:
+        east.call("SET", key, "x" * 20_000)
+    assert east.call("EXISTS", *old, *new) == 100

@@ -6,7 +6,7 @@ import pytest
 from backups import run, warnings
 from cluster import eventually, free_ports
 from resp_client import ErrorReply, as_map
-from test_active_regions import SECRET, conflicts, group, merge, order, refused, region, states  # noqa: F401
+from test_active_regions import LIBRARY, SECRET, group, merge, order, refused, region, states  # noqa: F401
 from test_health import is_ready
 from test_tls import certificates, settings  # noqa: F401
 from two_regions import regions, start_regions
@@ -105,6 +105,88 @@ def test_a_region_that_was_rolled_back_saves_its_new_writes(region, tmp_path):
     rejoin(west, east)
     replay(west, east)
     assert east.call("MGET", "old", "new") == [b"1", b"1"]
+
+
+def test_a_removed_region_saves_the_writes_of_one_that_was_removed_with_it(region):
+    east, west, north = region("east"), region("west"), region("north")
+    group(east, west, north)
+    east.terminate()
+    north.call("INCR", "paid")
+    assert north.call("QUORATE", "REGION", "WAIT", 1, 60_000, timeout=70) == 1
+    north.kill()
+    west.link.cut()
+    east.launch().wait_answers()
+    order(east, "TAKEOVER", "west", "north")
+    west.link.heal()
+    eventually(lambda: "was removed" in warnings(west), "west learns of it")
+    rejoin(west, east)
+    assert [file.name for file in west.folder.glob("lost-writes-*")] == ["lost-writes-1-of-north.resp"]
+    replay(west, east)
+    assert east.call("GET", "paid") == b"1"
+
+
+def test_join_does_not_erase_keys_that_the_other_side_has_lost(region, tmp_path):
+    east, west, empty = region("east"), region("west"), region("north")
+    group(east, west)
+    east.terminate()
+    shutil.copytree(east.folder, tmp_path / "volume")
+    east.launch().wait_answers()
+    west.call("SET", "paid", 1)
+    merge(east, west)
+    east.kill()
+    shutil.rmtree(east.folder)
+    (tmp_path / "volume").rename(east.folder)
+    for node in (east, west):
+        node.link.cut()
+    east.launch().wait_answers()
+    order(east, "TAKEOVER", "west")
+    for node in (east, west):
+        node.link.heal()
+    eventually(lambda: not is_ready(west), "west learns of it")
+    for other in (east, empty):
+        refused(west, "may erase the only copy", "QUORATE", "REGION", "JOIN", at(other))
+    order(west, "LEAVE")
+    assert west.call("GET", "paid") == b"1" and east.call("SET", "k", 1) == "OK"
+
+
+def test_void_users_functions_and_confirmations_are_reported(region, tmp_path):
+    (tmp_path / "node.conf").write_text("rename-command DEL REMOVE\n")
+    east, west = region("east"), region("west")
+    group(east, west)
+    east.call("ACL", "SETUSER", "fired", "on", ">password")
+    west.call("SET", "old", 1)
+    merge(east, west)
+    east.link.cut()
+    with east.connect(timeout=60) as c:
+        c.pipeline([("FUNCTION", "LOAD", LIBRARY), ("ACL", "DELUSER", "fired"), ("DEL", "old")])
+        order(west, "TAKEOVER", "east")
+        eventually(lambda: not is_ready(east), "east learns of it")
+        assert order(east, "JOIN", at(west)).endswith(": fired")
+        assert c.call("QUORATE", "REGION", "WAIT", 1, 50_000) == 0
+    west.terminate()
+    west.args += ["--config", str(tmp_path / "node.conf")]
+    west.launch().wait_answers()
+    assert LIBRARY.encode() in (east.folder / "lost-writes-2-functions.resp").read_bytes()
+    assert run("replay", east.folder / "lost-writes-1.resp", "--addr", at(west), "--rename-command", "del", "REMOVE")[0] == 0
+    assert west.call("EXISTS", "old") == 0
+
+
+def test_a_region_with_a_damaged_changeset_joins_with_force(region):
+    east, west = region("east"), region("west")
+    group(east, west)
+    for node in (east, west):
+        node.link.cut()
+    west.call("SET", "void", "damaged")
+    eventually(lambda: west.call("SAVE") and any(b"damaged" in file.read_bytes() for file in west.folder.glob("changesets/*")), "it is in a file")
+    west.terminate()
+    for file in west.folder.glob("changesets/*"):
+        file.write_bytes(file.read_bytes().replace(b"damaged", b"DAMAGED"))
+    order(east, "TAKEOVER", "west")
+    west.launch().wait_answers()
+    east.link.heal()
+    eventually(lambda: not is_ready(west), "west learns of it")
+    refused(west, "lacks some of the writes", "QUORATE", "REGION", "JOIN", at(east))
+    assert order(west, "JOIN", at(east), "FORCE") == "OK"
 
 
 def test_a_takeover_from_a_live_region_needs_force(region):

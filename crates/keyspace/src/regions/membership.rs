@@ -276,7 +276,10 @@ impl Keyspace {
         self.close_changeset();
         self.install_next(usize::MAX);
         let is_open = |regions: &&mut Box<Regions>| {
-            regions.exchanges() || regions.has_forked() && regions.follows_merge_rules
+            // A removed region gives up listing its void writes if it lacks some.
+            regions.exchanges()
+                || (regions.has_forked() || regions.is_removed() && last == LAST_UNKNOWN)
+                    && regions.follows_merge_rules
         };
         let regions = self.observers.regions.as_mut().filter(is_open).ok_or(NO_GROUP)?;
         regions.core.phase = Phase::Removed { next_void: last.saturating_add(1) };
@@ -333,13 +336,14 @@ impl Keyspace {
                     .map(|command| placements.each_ref().map(|it| it.scope(command, &args)));
                 scopes.is_some_and(|[old, new]| old.regions.contains(before) && !new.regions.contains(after))
             };
-            let jobs = queue.jobs_from(0).take(budget).inspect(|_| budget -= 1);
-            if let Some(job) =
-                jobs.filter(|job| job.task.caller.is_some() && !job.is_finished()).find(loses_keys)
-            {
+            let jobs = queue.jobs_from(0).filter(|job| job.task.caller.is_some() && !job.is_finished());
+            if let Some(job) = jobs.take(budget).inspect(|_| budget -= 1).find(loses_keys) {
                 stopped.push(format!("the job {} of the queue {}", job.id().escape_ascii(), place(*db, key)));
             }
         }
+        stopped.extend(
+            (budget == 0).then(|| format!("perhaps jobs beyond the {JOBS_MAX} with CALL that were checked")),
+        );
         stopped
     }
 

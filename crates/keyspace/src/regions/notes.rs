@@ -44,6 +44,8 @@ impl Keyspace {
     /// Marks the start of the effects of a ONCE request, for the lost-writes file.
     pub(crate) fn begin_request_in_region(&mut self) {
         self.send_note(|_| Note::Request);
+        // It may have followed its session from another region.
+        self.running_element().into_iter().for_each(|(element, _)| element.is_forwardable = true);
     }
 
     /// Sends the result of a ONCE request with its effects, so that a new home of its keys knows it (R208).

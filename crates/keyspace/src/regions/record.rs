@@ -5,7 +5,7 @@ use smallvec::SmallVec;
 
 use super::translate::Cause;
 use crate::command::invoke::context::WriteCtx;
-use crate::command::{Command, Flags, Merge};
+use crate::command::{Command, Flags, KeyFlags, KeySpec, Merge};
 use crate::state::key::Key;
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::effect::Effect;
@@ -28,9 +28,15 @@ impl WriteCtx<'_> {
         let (db, random) = (self.db(), self.random());
         let Some(regions) = &mut self.keyspace.observers.regions else { return call(self) };
         let element = &mut regions.recorder.element;
-        let has_read = regions.follows_merge_rules.then_some(element.has_read);
+        // The reply of INCR or GETEX may decide a later write, but hardly a trim.
+        let has_read = element.has_read || element.has_result && command.effects.merge == Merge::Overwrites;
+        let has_read = regions.follows_merge_rules.then_some(has_read);
         element.has_read |= command.effects.merge == Merge::Conditional && !command.keys.is_empty();
         let mut cause = Cause::new(&command.effects, db, self.args, random, has_read);
+        let returns_value = |spec: &KeySpec| {
+            spec.flags.contains(KeyFlags::ACCESS) && !spec.flags.contains(KeyFlags::VARIABLE_FLAGS)
+        };
+        element.has_result |= cause.is_conditional || command.keys.iter().any(returns_value);
         regions.recorder.ignores_old_values = cause.translation.follows_from_arguments();
         let result = call(self);
         if result.is_ok() {
@@ -43,7 +49,7 @@ impl WriteCtx<'_> {
 
 impl Keyspace {
     /// What is known of the running element of the batch, at cluster version 8.
-    fn running_element(&mut self) -> Option<(&mut Element, &Placement)> {
+    pub(super) fn running_element(&mut self) -> Option<(&mut Element, &Placement)> {
         let number = self.events.element();
         let regions = self.observers.regions.as_deref_mut().filter(|regions| regions.follows_merge_rules)?;
         let element = &mut regions.recorder.element;
@@ -66,7 +72,8 @@ impl Keyspace {
     /// Called before a transaction with this scope checks its watched keys.
     pub(super) fn begin_transaction_in_region(&mut self, scope: Scope, watched: &[&[u8]]) {
         let Some((element, placement)) = self.running_element() else { return };
-        (element.has_read, element.is_forwardable) = (!watched.is_empty(), placement.is_forwardable(scope));
+        element.has_read = !watched.is_empty();
+        element.is_forwardable |= placement.is_forwardable(scope);
         self.install_keys(watched.iter().copied());
     }
 

@@ -174,6 +174,12 @@ impl Regions {
         progress.is(region, Presence::Gone).then(|| progress.number_of(region))
     }
 
+    /// The regions that are known here, each with its last changeset.
+    #[must_use]
+    pub fn applied(&self) -> std::collections::BTreeMap<RegionId, u64> {
+        self.live.progress.applied().into_iter().collect()
+    }
+
     /// In a removed region: the next changeset whose writes must be listed as void.
     #[must_use]
     pub fn next_void(&self) -> Option<u64> {
@@ -221,6 +227,17 @@ impl Regions {
         };
         (self.checkpoint.is_some() || self.core.links.iter().any(is_cut))
             && !is_injected(Bug::EvictsWithoutAsking)
+    }
+
+    /// Whether the writes of another member arrive several seconds late. Its changesets then take memory for a while.
+    #[must_use]
+    pub fn is_catching_up(&self) -> bool {
+        const LAG_MS: u64 = 3000;
+        let peers = &self.live.progress.peers;
+        let own_ms = peers.get(&self.core.me).map_or(0, |own| own.last.closed_ms);
+        peers.iter().any(|(region, peer)| {
+            self.is_member(*region) && peer.last.number > 0 && peer.last.closed_ms + LAG_MS < own_ms
+        })
     }
 
     /// Whether the table has a region.

@@ -20,6 +20,7 @@ use crate::psync::translate::removed_range;
 use crate::state::contents::put_whole;
 use crate::state::keyspace::is_past;
 use crate::state::regions::effect::{CONDITIONAL, Op, encode};
+use crate::state::regions::lists;
 use crate::state::regions::recorder::Touched;
 use crate::state::table::Record;
 
@@ -59,12 +60,11 @@ impl Region {
     /// That of a command with these arguments, and whether its effects are conditional. `has_read`: it follows a read in its script or
     /// transaction.
     fn current(effects: &Effects, args: &[&[u8]], has_read: bool) -> (Self, bool) {
+        let has_condition = || effects.option_at(args, |word| CONDITIONS.contains(&word)).is_some();
         let is_conditional = match effects.merge {
             Merge::Conditional => true,
             Merge::Overwrites if effects.region == Self::Ranks => false,
-            Merge::Overwrites => {
-                has_read || effects.option_at(args, |word| CONDITIONS.contains(&word)).is_some()
-            }
+            Merge::Overwrites => has_read || has_condition(),
             _ => effects.change == Change::Trim && (has_read || !is_cap(args)),
         };
         // ZADD and GEOADD have their options before their members.
@@ -78,13 +78,13 @@ impl Region {
                 true => (Self::Members, true),
                 false => (Self::Writes(score_options(args).len() + 4, 3), is_conditional),
             },
-            Self::Members if let (Self::Counted(step), false) = (effects.region, is_conditional) => {
+            Self::Members if let (Self::Counted(step), false) = (effects.region, has_condition()) => {
                 let keyword = args.iter().skip(2).position(|word| is(word, "fields") || is(word, "members"));
                 let counted = keyword.and_then(|at| Some((at + 4, parse_i64(args.get(at + 3)?)?)));
                 // Options may follow the members.
                 let last = counted
                     .filter(|(first, count)| args.len() - first == step.saturating_mul(*count as usize));
-                (last.map_or(Self::Members, |(first, _)| Self::Writes(first, step)), false)
+                (last.map_or(Self::Members, |(first, _)| Self::Writes(first, step)), is_conditional)
             }
             // Only the members that it has found may count as taken.
             Self::Writes(..) if is_conditional && matches!(effects.change, Change::RemoveMembers(_)) => {
@@ -113,7 +113,7 @@ pub(super) struct Cause<'a> {
     pub(super) effects: &'static Effects,
     pub(super) translation: Region,
     /// See [`CONDITIONAL`].
-    is_conditional: bool,
+    pub(super) is_conditional: bool,
     follows_merge_rules: bool,
     pub(super) db: usize,
     pub(super) args: &'a [&'a [u8]],
@@ -311,7 +311,8 @@ impl<'a> Cause<'a> {
             Change::SetElement if is_shared && !self.follows_merge_rules => false,
             Change::SetElement => {
                 let index = parse_i64(args[2]).unwrap_or(0).rem_euclid(new.len().max(1) as i64);
-                let (replaced, index, len) = (old.get(index as usize), text(index), text(old.len()));
+                let len = if is_shared && lists::is_distinct(old, index as usize) { old.len() } else { 0 };
+                let (replaced, index, len) = (old.get(index as usize), text(index), text(len));
                 match replaced.filter(|_| is_shared) {
                     Some(replaced) => {
                         out.put(Op::LReplace, &[index.as_bytes(), args[3], replaced, len.as_bytes()])

@@ -13,10 +13,10 @@ use quorate_resp::encode_command;
 
 use crate::lost_writes::{Commands, SCRIPT_ARGS_MAX, SCRIPT_BYTES_MAX, queues};
 use crate::state::contents::take_whole;
-use crate::state::keyspace::Keyspace;
+use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::regions::Buffers;
 use crate::state::regions::changeset::{Changeset, from_bytes, parse_body};
-use crate::state::regions::effect::{Effect, Op, number};
+use crate::state::regions::effect::{Effect, Op, encode, number};
 use crate::state::regions::marks::Place;
 use crate::state::regions::note::{Executed, NOTE_DB, Note};
 use crate::state::regions::run::only_removes;
@@ -92,16 +92,86 @@ pub struct VoidWrites {
     buffers: Buffers,
     /// The changed job queues, each with the number of its first void job.
     queues: BTreeMap<(usize, Vec<u8>), u64>,
+    expiries: Expiries,
+    /// The number of effects so far.
+    count: u64,
+    has_config: bool,
+}
+
+/// A key with its database, or one of its members.
+type Item = (usize, Vec<u8>, Option<Vec<u8>>);
+
+/// The last expiry time that each key and member got before it ended. An earlier one may have passed by the time of the replay.
+#[derive(Default)]
+struct Expiries {
+    buffers: Buffers,
+    count: u64,
+    /// For each life of an item: the number of its first effect, and its last expiry time.
+    lives: BTreeMap<Item, Vec<(u64, u64)>>,
+}
+
+impl Expiries {
+    fn note(&mut self, item: Item, is_new: bool, time_ms: u64, expiry_ms: u64) {
+        if expiry_ms == 0 && !self.lives.contains_key(&item) {
+            return;
+        }
+        let lives = self.lives.entry(item).or_default();
+        match lives.last_mut() {
+            Some((_, last_ms)) if !is_new && !is_past(*last_ms, time_ms) => *last_ms = expiry_ms,
+            _ => lives.push((self.count, expiry_ms)),
+        }
+    }
+
+    /// What becomes of the expiry time of the effect with this number.
+    fn last(&self, item: &Item, count: u64, expiry_ms: u64) -> u64 {
+        let lives = self.lives.get(item).filter(|_| expiry_ms != 0).map_or(&[][..], Vec::as_slice);
+        lives[..lives.partition_point(|(first, _)| *first <= count)]
+            .last()
+            .map_or(expiry_ms, |(_, last_ms)| *last_ms)
+    }
 }
 
 impl VoidWrites {
+    /// Reads the TTLs of the next changeset. All changesets pass here before the first goes to [`Self::push`].
+    pub fn scan(&mut self, changeset: &Changeset) {
+        let expiries = &mut self.expiries;
+        let Some(body) = expiries.buffers.complete(changeset) else { return };
+        let origin = Arc::default();
+        for (db, key, time_ms, bytes) in parse_body(&body).1.filter(|(db, ..)| *db != NOTE_DB) {
+            let effect = Effect { origin: Arc::clone(&origin), time_ms, bytes: SmallBytes::new(bytes) };
+            let (op, (expiry_ms, args)) = (effect.op(), effect.parse());
+            expiries.count += 1;
+            expiries.note((db, key.to_vec(), None), op.is_whole(), time_ms, expiry_ms);
+            if let Place::Member(member) = Place::of(op, &args) {
+                expiries.note(
+                    (db, key.to_vec(), Some(member.to_vec())),
+                    op.is_deletion(),
+                    time_ms,
+                    number(&args, 2),
+                );
+            }
+        }
+    }
+
+    /// The commands that load the function libraries of the removed region, if void changesets may have changed them.
+    #[must_use]
+    pub fn functions(&self, keyspace: &Keyspace) -> Vec<Commands> {
+        let libraries = keyspace.scripts.libraries.values().filter(|_| self.has_config);
+        libraries
+            .map(|library| vec![encoded(0, &[b"FUNCTION", &b"LOAD"[..], b"REPLACE", &library.code])])
+            .collect()
+    }
+
     /// The writes of the next changeset that are not older than `since_ms`. `keyspace` is that of the removed region.
     pub fn push(&mut self, keyspace: &Keyspace, changeset: &Changeset, since_ms: u64) -> Vec<Commands> {
         let Some(body) = self.buffers.complete(changeset) else { return Vec::new() };
         let (mut writes, mut last_ms, origin) = (Vec::<Write>::new(), 0, Arc::default());
         let mut in_request = false;
-        for (db, key, time_ms, bytes) in parse_body(&body).1 {
+        let (config, effects) = parse_body(&body);
+        self.has_config |= !config.is_empty() && changeset.header.closed_ms >= since_ms;
+        for (db, key, time_ms, bytes) in effects {
             if db != NOTE_DB {
+                self.count += 1;
                 // A request that has blocked or failed has no end.
                 let before_ms = std::mem::replace(&mut last_ms, time_ms);
                 if before_ms != time_ms && !(in_request && before_ms == 0) {
@@ -141,6 +211,18 @@ impl VoidWrites {
 
     fn lines(&mut self, keyspace: &Keyspace, db: usize, key: &[u8], effect: &Effect) -> Vec<Line> {
         let (op, (expiry_ms, args), rules) = (effect.op(), effect.parse(), &keyspace.settings.rules);
+        let expiry_ms = self.expiries.last(&(db, key.to_vec(), None), self.count, expiry_ms);
+        let expire_member = match Place::of(op, &args) {
+            Place::Member(member) if op == Op::MemberTtl || number(&args, 2) != 0 => {
+                let ms = self.expiries.last(
+                    &(db, key.to_vec(), Some(member.to_vec())),
+                    self.count,
+                    number(&args, 2),
+                );
+                Some(script(EXPIRE_MEMBER, key, [member, ms.to_string().as_bytes()]))
+            }
+            _ => None,
+        };
         let first_job = match (op, &args[..]) {
             (Op::Queue, [delta]) => Queue::first_added_in(delta).ok(),
             (Op::Put, [whole]) => match take_whole(whole, rules) {
@@ -150,7 +232,7 @@ impl VoidWrites {
                 _ => None,
             },
             (Op::Invalid | Op::Evict | Op::XProducer | Op::XGroups | Op::XSetId, _) => return Vec::new(),
-            (Op::MemberTtl, [member, _, ms]) => return vec![script(EXPIRE_MEMBER, key, [*member, ms])],
+            (Op::MemberTtl, _) => return Vec::from_iter(expire_member),
             _ => None,
         };
         if let Some(first) = first_job {
@@ -160,7 +242,8 @@ impl VoidWrites {
                 .or_insert(first);
             return Vec::new();
         }
-        let mut lines = effect.executable_lines(key, rules);
+        let bytes = encode(&mut Vec::new(), op as u8, expiry_ms, &args);
+        let mut lines = Effect { bytes, ..effect.clone() }.executable_lines(key, rules);
         if let [line] = &mut lines[..]
             && fits_script(line)
         {
@@ -175,11 +258,7 @@ impl VoidWrites {
                 );
             }
         }
-        if let Place::Member(member) = Place::of(op, &args)
-            && number(&args, 2) != 0
-        {
-            lines.push(script(EXPIRE_MEMBER, key, [member, args[2]]));
-        }
+        lines.extend(expire_member);
         lines
     }
 

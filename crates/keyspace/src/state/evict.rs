@@ -362,11 +362,11 @@ impl Keyspace {
         is_gone
     }
 
-    /// Whether the eviction of a shared key depends on its use in the other regions (R172).
+    /// Whether the eviction of a key depends on its use in the other regions (R172).
     #[must_use]
     pub fn asks_before_evicting(&self) -> bool {
         self.policy().tracks_access()
-            && self.regions().is_some_and(|regions| !regions.is_partitioned())
+            && self.regions().is_some_and(|regions| regions.exchanges() && !regions.is_partitioned())
             && !is_injected(Bug::EvictsWithoutAsking)
     }
 

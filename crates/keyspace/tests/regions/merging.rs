@@ -177,3 +177,60 @@ fn a_partition_of_cluster_version_7_merges_after_the_upgrade() {
     assert_eq!(group.merged("LRANGE l 0 -1"), r#"["b", "d", "d"]"#);
     assert_eq!([group.read(WEST, "MGET n gone"), group.read(WEST, "ZSCORE z m")], [r#"["3", nil]"#, "\"9\""]);
 }
+
+#[test]
+fn a_write_to_a_key_that_a_concurrent_ttl_has_ended_is_listed() {
+    let cases = [
+        ("SET k 100", "PEXPIRE k 500", "EXPIRE k 900", 1),
+        ("SET k 100 EX 900", "PEXPIRE k 500", "PERSIST k", 1),
+        ("SET k 100", "SET k 5 PX 500", "INCR k", 1),
+        ("HSET k a 1", "PEXPIRE k 500", "HSET k b 1", 1),
+        ("HSET k a 1 b 2", "HPEXPIRE k 500 FIELDS 1 a", "HEXPIRE k 900 FIELDS 1 a", 1),
+        ("HSET k a 1 b 2", "HPEXPIRE k 500 FIELDS 1 a", "HINCRBY k a 1", 1),
+        ("HSET k a 1 b 2", "HPEXPIRE k 500 FIELDS 1 a", "HSET k a 1", 0),
+        ("SET k 100", "PEXPIRE k 500", "SET k 1", 0),
+        ("SET k 100", "DEL k", "EXPIRE k 900", 0),
+    ];
+    for ((before, east, west, count), is_long) in
+        cases.into_iter().flat_map(|case| [(case, false), (case, true)])
+    {
+        let mut group = Group::new(2);
+        group.run(EAST, before);
+        group.settle();
+        if is_long {
+            detach(&mut group, WEST)
+        } else {
+            group.cut(EAST, WEST)
+        }
+        group.run(EAST, east);
+        group.pass(15_000, 500);
+        group.run(WEST, west);
+        group.heal();
+        group.settle();
+        for r in [EAST, WEST] {
+            let listed = group.conflicts(r);
+            assert_eq!(
+                listed.iter().filter(|line| line.starts_with("expires west")).count(),
+                count,
+                "{east}, {west}: {listed:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_write_that_follows_the_reply_of_another_is_conditional() {
+    for lines in [
+        "GETEX k; SET k 90",
+        "INCRBY k 0; SET k 90",
+        "SET k 1 GET; SET k 90",
+        "HGETEX h FIELDS 1 a; HSETEX h FIELDS 1 a 1",
+    ] {
+        let group = &mut concurrently("SET k 100; HSET h a 1", lines, lines);
+        group.merged("DBSIZE");
+        assert!(!group.conflicts(EAST).is_empty(), "{lines}");
+    }
+    let feed = "INCR n; LPUSH l x; LTRIM l 0 1";
+    let group = &mut concurrently("RPUSH l a b", feed, feed);
+    assert_eq!((group.merged("LRANGE l 0 -1"), group.conflicts(EAST)), (r#"["x", "x"]"#.into(), Vec::new()));
+}

@@ -93,7 +93,9 @@ fn take_over_from_east(group: &mut Group) -> Vec<Vec<Vec<u8>>> {
     let last = group.regions[WEST].state().last_of_removed(identity.1).unwrap();
     group.request(EAST, &Request::Removed { identity, last }, &[]);
     let (east, mut void, mut writes) = (&group.regions[EAST], VoidWrites::default(), Vec::new());
-    for (_, changeset) in east.changesets.range((identity.1, last + 1)..=(identity.1, u64::MAX)) {
+    let changesets = east.changesets.range((identity.1, last + 1)..=(identity.1, u64::MAX));
+    changesets.clone().for_each(|(_, changeset)| void.scan(changeset));
+    for (_, changeset) in changesets {
         writes.extend(void.push(&east.leader.keyspace, changeset, 0));
     }
     writes.extend(void.finish(&east.leader.keyspace));
@@ -142,6 +144,22 @@ fn the_lost_writes_file_repeats_the_void_writes() {
         replay(&mut group, &lines);
         assert_same(&expected, &contents(&group.regions[WEST].leader), "east and the replay");
     }
+}
+
+#[test]
+fn a_late_replay_keeps_the_keys_whose_ttl_was_extended() {
+    let mut group = Group::new(2);
+    group.settle();
+    group.cut(EAST, WEST);
+    group.run(EAST, "SET a 1 PX 500; INCR b; PEXPIRE b 500; INCR b; HSETEX h PX 500 FIELDS 2 f 1 g 1; INCR window; PEXPIRE window 500");
+    group.pass(200, 100);
+    group.run(EAST, "PERSIST a; EXPIRE b 9000; HEXPIRE h 9000 FIELDS 1 f");
+    group.pass(1000, 100);
+    group.run(EAST, "INCR window");
+    let (expected, lines) = (contents(&group.regions[EAST].leader), take_over_from_east(&mut group));
+    replay(&mut group, &lines);
+    assert_same(&expected, &contents(&group.regions[WEST].leader), "east and the replay");
+    assert_eq!(group.read(WEST, "MGET a b window"), r#"["1", "2", "1"]"#);
 }
 
 #[test]

@@ -1,7 +1,7 @@
-//! The lost-writes file of an active-active region that is no member any more (R160).
+//! The lost-writes files of an active-active region that is no member any more (R160).
 //!
-//! A node writes one for each membership. The file `void-writes-saved` names the last such membership, so that an operator may move or
-//! delete the lost-writes file.
+//! A node writes them once for each membership. The file `void-writes-saved` names the last such membership, so that an operator may move or
+//! delete them.
 
 use std::io;
 use std::path::Path;
@@ -51,16 +51,22 @@ impl<'a> VoidFile<'a> {
         }
     }
 
-    /// Makes the file durable under its name, if it has any write.
+    /// Makes the writes so far durable under a name, if there are any. Further writes go to another file. `subject` ends the name.
     ///
     /// # Errors
     /// If the disk fails.
-    pub fn finish(self, is_complete: bool) -> io::Result<()> {
-        if let Some(file) = self.file {
-            file.finish(
-                self.dir.join(lost_writes_name(next_number(&self.disk.list(self.dir)?), is_complete)),
-            )?;
-        }
+    pub fn close(&mut self, subject: &str, is_complete: bool) -> io::Result<()> {
+        let Some(file) = self.file.take() else { return Ok(()) };
+        let name = lost_writes_name(next_number(&self.disk.list(self.dir)?), is_complete);
+        let subject = subject.replace(|letter: char| !letter.is_ascii_alphanumeric(), "-");
+        file.finish(self.dir.join(name.replace(".resp", &format!("{subject}.resp"))))
+    }
+
+    /// Records that all files are written.
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn finish(self) -> io::Result<()> {
         let marker = self.dir.join(MARKER);
         let path: Arc<Path> = marker.with_extension("new").into();
         self.disk.run(vec![

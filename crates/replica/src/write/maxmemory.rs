@@ -4,7 +4,7 @@
 //! entry that names them. If no key can be evicted, it sets `memory_short` in the batch header, and every replica refuses the commands that
 //! may need memory. The memory of other nodes plays no part.
 //!
-//! An active-active region evicts a shared key for all regions, so the session first asks the others whether they use it (R172). While it
+//! An active-active region evicts a key for all regions, so the session first asks the others whether they use it (R172). While it
 //! asks or is cut off, memory may exceed the limit by a margin.
 
 use std::cell::{Cell, RefCell};
@@ -12,7 +12,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::Instant;
-use quorate_keyspace::regions::Regions;
 use quorate_keyspace::{EvictionPolicy, Keyspace, Reply, Victim, VictimSelector};
 
 use crate::client::Client;
@@ -97,7 +96,7 @@ pub(crate) struct Evictor {
     reported: (bool, Option<Instant>),
     /// The keyspace's write count at the last check.
     seen_version: u64,
-    /// The shared keys that the other regions must be asked about.
+    /// The keys that the other regions must be asked about.
     candidates: Vec<Victim>,
     /// Their size, together with that of those for which the answer is outstanding.
     asked_bytes: u64,
@@ -176,7 +175,7 @@ impl Evictor {
         self.pending.is_first.get()
     }
 
-    /// Takes the shared keys that wait for the other regions. Each must come back through [`Self::decide`].
+    /// Takes the keys that wait for the other regions. Each must come back through [`Self::decide`].
     pub(crate) fn take_candidates(&mut self) -> Vec<Victim> {
         std::mem::take(&mut self.candidates)
     }
@@ -227,7 +226,12 @@ impl Evictor {
         let mut victims = Vec::new();
         let before = self.pending.bytes.get();
         let mut bytes = before + self.asked_bytes;
-        let is_within_margin = || over <= (memory.limit / 4).max(MARGIN_BYTES_MIN);
+        let margin = (memory.limit / 4).max(MARGIN_BYTES_MIN);
+        let is_within_margin = over <= margin;
+        // A region that is cut off evicts only new keys, so those need room.
+        let uses_margin =
+            keyspace.regions().is_some_and(|regions| regions.is_partitioned() || regions.is_catching_up());
+        let over = over.saturating_sub(if uses_margin { margin / 4 * 3 } else { 0 });
         while bytes < over && victims.len() < keys_max {
             let Some(victim) = self.chooser.choose(keyspace, memory.samples) else { break };
             bytes += victim.bytes as u64;
@@ -236,13 +240,11 @@ impl Evictor {
         let mut found =
             was_waiting || !victims.is_empty() || keyspace.has_txn_locks() && keyspace.evictable() > 0;
         if keyspace.asks_before_evicting() {
-            for shared in victims.extract_if(.., |victim| keyspace.is_shared(&victim.key)) {
-                self.asked_bytes += shared.bytes as u64;
-                self.candidates.push(shared);
-            }
-            found &= self.asked_bytes == 0 || is_within_margin();
+            self.asked_bytes += victims.iter().map(|victim| victim.bytes as u64).sum::<u64>();
+            self.candidates.append(&mut victims);
+            found &= self.asked_bytes == 0 || is_within_margin;
         }
-        found |= keyspace.regions().is_some_and(Regions::is_partitioned) && is_within_margin();
+        found |= uses_margin && is_within_margin;
         self.send_all(victims, write);
         if before == 0 && over >= FAR_ABOVE_BYTES && self.pending.bytes.get() > 0 {
             self.pending.is_first.set(true);

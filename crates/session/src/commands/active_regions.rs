@@ -7,7 +7,9 @@ use quorate_env::{Instant, clock};
 use quorate_keyspace::acl::{Acl, User};
 use quorate_keyspace::command::lookup;
 use quorate_keyspace::glob::Glob;
-use quorate_keyspace::regions::{Change, ConflictReport, LostValue, NewRegion, Regions, Request};
+use quorate_keyspace::regions::{
+    Change, ConflictReport, LAST_UNKNOWN, LostValue, NewRegion, Regions, Request,
+};
 use quorate_keyspace::{CommandError, Keyspace, Reply};
 use quorate_resp::Value;
 
@@ -96,12 +98,14 @@ async fn reconnect(node: &Node, addresses: &[String]) -> Result<String, CommandE
     }
 }
 
-/// The names of the users that a first copy has changed or removed. The default user of a new cluster does not count.
-fn replaced_users(before: &Acl, after: &Acl) -> Vec<String> {
+/// The names of the users that a first copy has changed or removed. The default user of a new cluster does not count. For a
+/// former member, the users that it adds count too, because that may have deleted them.
+fn replaced_users(before: &Acl, after: &Acl, was_member: bool) -> Vec<String> {
     let is_in =
         |user: &User, users: &Acl| users.get(user.name()).is_some_and(|other| other.has_rules_of(user));
     let replaced = before.iter().filter(|user| !is_in(user, after) && !is_in(user, &Acl::default()));
-    replaced.map(|user| user.name().escape_ascii().to_string()).collect()
+    let added = after.iter().filter(|user| was_member && before.get(user.name()).is_none());
+    replaced.chain(added).map(|user| user.name().escape_ascii().to_string()).collect()
 }
 
 /// `JOIN address ... [FORCE]`: makes this cluster a region, with a copy of the primary region's data.
@@ -112,6 +116,7 @@ pub(super) async fn join(node: &Node, addresses: &[String], is_forced: bool) -> 
         return reconnect(node, addresses).await;
     }
     node.regions.has_joined.set(true);
+    let was_member = node.with_regions(Regions::is_removed) == Some(true);
     node.prepare_rejoin(addresses, is_forced).await?;
     // The leader lists the void writes as conflicts.
     let next_void = || node.with_regions(Regions::next_void).flatten();
@@ -121,6 +126,10 @@ pub(super) async fn join(node: &Node, addresses: &[String], is_forced: bool) -> 
             clock::sleep(POLL_INTERVAL).await;
         }
         if next_void() == Some(next) {
+            // The leader lacks that changeset.
+            if let Some(identity) = node.with_regions(Regions::identity).filter(|_| is_forced) {
+                node.request_in_region(&Request::Removed { identity, last: LAST_UNKNOWN }, &[]).await?;
+            }
             break;
         }
     }
@@ -180,7 +189,7 @@ pub(super) async fn join(node: &Node, addresses: &[String], is_forced: bool) -> 
         return Err(CommandError::fixed("TRYAGAIN the copy could not be loaded"));
     }
     node.report_readiness();
-    let replaced = replaced_users(&users, &node.replica.with_keyspace(|k| k.users().clone()));
+    let replaced = replaced_users(&users, &node.replica.with_keyspace(|k| k.users().clone()), was_member);
     if replaced.is_empty() {
         return Ok("OK".to_owned());
     }

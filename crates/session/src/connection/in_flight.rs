@@ -152,7 +152,9 @@ pub(crate) struct LogPosition {
     pub(crate) has_unindexed_write: Cell<bool>,
     /// For each group and active-active region to which writes were forwarded: the changeset that has them, unless that is unknown.
     pub(crate) forwarded: std::cell::RefCell<std::collections::BTreeMap<(u64, u32), Option<u64>>>,
-    /// When the last of them was forwarded.
+    /// The last value of `written` for which `QUORATE REGION WAIT` has reported that the write may be void.
+    pub(crate) reported_void: Cell<u64>,
+    /// When the last write was forwarded.
     pub(crate) forwarded_at: Cell<Option<quorate_env::Instant>>,
 }
 

@@ -1,4 +1,4 @@
-//! Asks the other regions whether they use the shared keys that the leader wants to evict (R172).
+//! Asks the other regions whether they use the keys that the leader wants to evict (R172).
 
 use std::collections::BTreeMap;
 use std::io;

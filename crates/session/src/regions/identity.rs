@@ -3,6 +3,7 @@
 //! Each end tells the other the number and the checksum of the last changeset that it has from it. A region that has not written that
 //! changeset was rolled back or is a copy. It then ends its membership, as does a region whose timeline has forked since it joined.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::time::Duration;
 
@@ -44,25 +45,43 @@ pub(crate) enum Membership {
 }
 
 /// The reply to `MEMBER`.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct Answer {
     /// The region that answers, or [`ANY_REGION`] if it does not tell.
     pub(crate) region: RegionId,
     pub(crate) membership: Membership,
     pub(crate) position: Position,
+    /// For a removed caller: the last valid changeset of each region, or `u64::MAX` for a member. `None` if it does not tell.
+    pub(crate) valid: Option<BTreeMap<RegionId, u64>>,
 }
 
 impl Answer {
-    pub(crate) fn numbers(self) -> [i64; 4] {
-        [self.region.into(), self.membership as i64, self.position.0 as i64, self.position.1 as i64]
+    /// That of a node which knows nothing against the caller.
+    fn plain(region: RegionId) -> Self {
+        Self { region, membership: Membership::Member, position: (0, 0), valid: None }
+    }
+
+    pub(crate) fn numbers(&self) -> Vec<i64> {
+        let valid = self.valid.iter().flatten().flat_map(|(region, last)| [(*region).into(), *last as i64]);
+        let head =
+            [self.region.into(), self.membership as i64, self.position.0 as i64, self.position.1 as i64];
+        head.into_iter().chain(valid).collect()
     }
 
     fn parse(reply: &Value) -> Option<Self> {
         let numbers = reply.as_array()?.iter().map(Value::as_int).collect::<Option<Vec<_>>>()?;
-        let [region, membership, number, checksum] = numbers.try_into().ok()?;
+        let (&[region, membership, number, checksum], rest) = numbers.split_first_chunk()?;
         let membership =
             *[Membership::Member, Membership::Leaving, Membership::Removed].get(membership as usize)?;
-        Some(Self { region: region as RegionId, membership, position: (number as u64, checksum as u64) })
+        let valid = Some(
+            rest.as_chunks().0.iter().map(|&[region, last]| (region as RegionId, last as u64)).collect(),
+        );
+        Some(Self {
+            region: region as RegionId,
+            membership,
+            position: (number as u64, checksum as u64),
+            valid,
+        })
     }
 }
 
@@ -149,19 +168,27 @@ impl Node {
         // The nodes of a removed region still fetch its changesets from each other.
         if caller != me {
             self.check_member()?;
-            for (_, position) in positions.iter().filter(|(region, _)| *region == me) {
+            // A region that has taken over stays a member, whatever the removed one has of it.
+            let is_removed = self.with_regions(|regions| regions.was_removed(caller)) == Some(true);
+            for (_, position) in positions.iter().filter(|(region, _)| *region == me && !is_removed) {
                 self.check_history(*position).await?;
             }
         }
         let answer = self.with_regions(|regions| {
             let received = regions.received_of(caller);
+            let is_leaving =
+                |region| regions.was_removed(region) && regions.last_of_removed(region).is_none();
             let (membership, position) = match regions.last_of_removed(caller) {
                 _ if caller == me => (Membership::Member, (0, 0)),
+                Some(_) if regions.applied().into_keys().any(is_leaving) => (Membership::Leaving, received),
                 Some(last) => (Membership::Removed, if last == received.0 { received } else { (last, 0) }),
                 None if regions.was_removed(caller) => (Membership::Leaving, received),
                 None => (Membership::Member, received),
             };
-            Answer { region: me, membership, position }
+            let last = |(region, last)| (region, if regions.is_member(region) { u64::MAX } else { last });
+            let valid = (membership == Membership::Removed)
+                .then(|| regions.applied().into_iter().map(last).collect());
+            Answer { region: me, membership, position, valid }
         });
         answer.ok_or(OTHER_GROUP)
     }
@@ -178,9 +205,7 @@ impl Link {
             link.ask_membership(node, wanted);
             match link.membership(node).await {
                 Err(error) if is_unknown_request(&error) => link.probe_released(node, wanted).await,
-                Err(_) if is_injected(Bug::LinkTrustsAddress) => {
-                    Ok(Answer { region: wanted, membership: Membership::Member, position: (0, 0) })
-                }
+                Err(_) if is_injected(Bug::LinkTrustsAddress) => Ok(Answer::plain(wanted)),
                 answer => answer,
             }
         })
@@ -189,6 +214,7 @@ impl Link {
 
     /// Queues `MEMBER`.
     pub(super) fn ask_membership(&mut self, node: &Node, wanted: RegionId) {
+        self.asked_as = node.with_regions(Regions::identity);
         let numbers = node.with_regions(|regions| {
             let positions = regions
                 .positions()
@@ -214,7 +240,11 @@ impl Link {
         let reply = self.receive_result(LINK_TIMEOUT + CATCH_UP_TIMEOUT).await?;
         let answer =
             Answer::parse(&reply).ok_or_else(|| io::Error::other("the reply to MEMBER is damaged"))?;
-        if answer.position.1 != 0 && node.with_regions(Regions::exchanges) == Some(true) {
+        if node.with_regions(Regions::identity) != self.asked_as {
+            return Err(io::Error::other("this region has joined again meanwhile"));
+        }
+        let counts = |regions: &Regions| regions.exchanges() && !regions.was_removed(answer.region);
+        if answer.position.1 != 0 && node.with_regions(counts) == Some(true) {
             node.check_history(answer.position)
                 .await
                 .map_err(|error| io::Error::other(error.text().to_owned()))?;
@@ -228,7 +258,7 @@ impl Link {
         let state =
             |regions: &Regions| (regions.identity(), regions.exchanges(), regions.applied_of(wanted).max(1));
         let ((group, me), exchanges, from) = node.with_regions(state).unwrap_or_default();
-        let mut answer = Answer { region: wanted, membership: Membership::Member, position: (0, 0) };
+        let mut answer = Answer::plain(wanted);
         if !exchanges || wanted == ANY_REGION || self.call(&[b"POSITION"]).await?.as_int() == Some(0) {
             let numbers = [group, me.into(), wanted.into(), from].map(|number| number.to_string());
             self.send_request(&[&["PULL".to_owned()], &numbers[..]].concat());

@@ -15,6 +15,7 @@ use futures_util::future::select_ok;
 use futures_util::{FutureExt, TryFutureExt};
 use quorate_env::{Keepalive, Stream, timeout};
 use quorate_keyspace::CommandError;
+use quorate_keyspace::regions::RegionId;
 use quorate_replica::Secret;
 use quorate_resp::{ReplyScanner, Value, ValueDecoder, ValueLimits, encode_command};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -89,6 +90,8 @@ pub(crate) struct Link {
     secret: Arc<str>,
     /// The other end does not know `MEMBER`.
     pub(super) is_released: bool,
+    /// The group and the region that the last `MEMBER` has named as the caller.
+    pub(super) asked_as: Option<(u64, RegionId)>,
 }
 
 impl Link {
@@ -152,6 +155,7 @@ impl Link {
             is_shut_down: false,
             secret: text,
             is_released: false,
+            asked_as: None,
         };
         let theirs = link.call(&[b"HELLO", node.config.region().as_bytes(), &own]).await?;
         let theirs = theirs.as_bytes().unwrap_or_default();

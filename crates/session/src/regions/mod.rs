@@ -59,12 +59,14 @@ pub(crate) struct RegionService {
     saving: tokio::sync::Mutex<()>,
     /// This node has executed JOIN, which may have left a lost-writes file.
     pub(crate) has_joined: Cell<bool>,
+    /// The writes up to this log index may be void: this node has saved some since.
+    void_index: Cell<u64>,
 }
 
 impl RegionService {
     pub(crate) fn new(random: Arc<dyn Random>) -> Self {
-        let (idle, forwarded, errors, rivals, saving, has_joined) = Default::default();
-        Self { random, idle, forwarded, errors, rivals, saving, has_joined }
+        let (idle, forwarded, errors, rivals, saving, has_joined, void_index) = Default::default();
+        Self { random, idle, forwarded, errors, rivals, saving, has_joined, void_index }
     }
 }
 

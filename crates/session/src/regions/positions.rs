@@ -122,7 +122,10 @@ impl Node {
             let is_here = needed.iter().all(|(region, number)| regions.applied_of(*region) >= *number);
             others.filter(|other| is_here && has_all(other.id)).count() as i64
         };
-        let is_void = self.take_void_forwarded(client);
+        let written = client.position.written.get();
+        let is_own_void = written <= self.regions.void_index.get()
+            && client.position.reported_void.replace(written) != written;
+        let is_void = self.take_void_forwarded(client) || is_own_void;
         self.with_regions(count).filter(|_| !is_void)
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::regions::{Regions, Request, VoidWrites};
+use quorate_keyspace::regions::{Changeset, RegionId, Regions, Request, VoidWrites};
 use quorate_keyspace::{CommandError, fork_time_of};
 use quorate_replica::recovery::void_file::VoidFile;
 
@@ -30,8 +30,13 @@ const INCOMPLETE: CommandError = CommandError::fixed(
     "ERR this node lacks some of the writes that only this region has, and JOIN would erase them: send it to another node, or add FORCE",
 );
 
-/// The writes of this region that no other one is known to have.
+const OTHER_HISTORY: CommandError = CommandError::fixed(
+    "ERR that cluster is not in this region's group, or was rolled back, so JOIN may erase the only copy of keys: keep them with QUORATE REGION LEAVE, or add FORCE",
+);
+
+/// The writes of a removed region that the group is not known to have.
 struct Void {
+    region: RegionId,
     /// The first changeset that has only such writes.
     first: u64,
     /// Earlier changesets have them from this time on.
@@ -39,78 +44,132 @@ struct Void {
 }
 
 impl Node {
-    /// The last changeset of this region that all members had confirmed. This node retains the later ones.
-    fn confirmed_by_all(&self) -> u64 {
-        self.with_regions(|regions| regions.retained().get(&regions.me()).map(|(floor, _)| *floor))
-            .flatten()
-            .unwrap_or(0)
+    /// The last changeset of a region that all members had confirmed, and the last one that this region has. It retains those between.
+    fn retained_of(&self, region: RegionId) -> (u64, u64) {
+        self.with_regions(|regions| regions.retained().get(&region).copied()).flatten().unwrap_or_default()
+    }
+
+    fn me(&self) -> RegionId {
+        self.with_regions(Regions::me).unwrap_or_default()
     }
 
     /// Finds the void writes from the last changeset that the group has of this region, if that is known (R206).
     fn void_after(&self, last: Option<Position>) -> Void {
-        let unconfirmed = self.confirmed_by_all() + 1;
-        match last {
+        let (region, unconfirmed) = (self.me(), self.retained_of(self.me()).0 + 1);
+        let (first, since_ms) = match last {
             // All writes before the fork are in the changesets of the old timeline. Only cluster version 7 accepts any after it.
             Some((last, _)) if self.has_forked_timeline() => {
                 let is_old = !self.replica.with_keyspace(|k| k.level().follows_merge_rules);
-                Void {
-                    first: unconfirmed.max(last + 1),
-                    since_ms: is_old.then(|| fork_time_of(self.fork_term())),
-                }
+                (last + 1, is_old.then(|| fork_time_of(self.fork_term())))
             }
             Some(last) if last.1 == 0 || self.has_written(last) || is_injected(Bug::VoidChosenByNumber) => {
-                Void { first: unconfirmed.max(last.0 + 1), since_ms: None }
+                (last.0 + 1, None)
             }
-            _ => Void { first: unconfirmed, since_ms: None },
-        }
+            _ => (0, None),
+        };
+        Void { region, first: unconfirmed.max(first), since_ms }
     }
 
-    /// Writes the lost-writes file, unless this node has done so before. With `is_forced`, it leaves out the changesets that it lacks.
-    async fn save_void_writes(&self, void: &Void, is_forced: bool) -> Result<(), CommandError> {
+    /// Calls `each` with the retained changesets of a region from a number on. Returns whether this node has them all.
+    async fn read_retained(
+        &self,
+        region: RegionId,
+        mut next: u64,
+        mut each: impl FnMut(&Changeset) -> io::Result<()>,
+    ) -> io::Result<bool> {
+        let (last, mut is_complete) = (self.retained_of(region).1, true);
+        while next <= last {
+            let changesets = self.changesets.read(region, next, STEP_BYTES);
+            is_complete &= !changesets.is_empty();
+            next += changesets.len().max(1) as u64;
+            changesets.iter().try_for_each(&mut each)?;
+            tokio::task::yield_now().await;
+        }
+        Ok(is_complete)
+    }
+
+    /// Writes a lost-writes file for each region, unless this node has done so before. With `is_forced`, it leaves out the changesets
+    /// that it lacks.
+    async fn save_void_writes(&self, voids: &[Void], is_forced: bool) -> Result<(), CommandError> {
         let _alone = self.regions.saving.lock().await;
         let state = || {
             self.with_regions(|regions| {
                 (regions.is_removed(), regions.identity(), regions.applied_of(regions.me()))
             })
         };
-        let Some(before @ (true, identity, last)) = state() else { return Ok(()) };
-        let (mut file, mut writes, me) =
-            (VoidFile::new(&self.changesets, identity), VoidWrites::default(), identity.1);
+        let Some(before @ (true, identity, _)) = state() else { return Ok(()) };
+        let (mut file, mut scanned) = (VoidFile::new(&self.changesets, identity), Vec::new());
         if file.is_saved() {
             return Ok(());
         }
         let failed =
             |error: io::Error| CommandError::new(format!("ERR the void writes cannot be saved: {error}"));
-        let mut next = if void.since_ms.is_some() { self.confirmed_by_all() + 1 } else { void.first };
-        let mut is_complete = self.changesets.first_missing(me, next - 1) > last;
-        while next <= last && (is_complete || is_forced) {
-            let changesets = self.changesets.read(me, next, STEP_BYTES);
-            is_complete &= !changesets.is_empty();
-            next += changesets.len().max(1) as u64;
-            for changeset in changesets {
-                let since_ms = void.since_ms.filter(|_| changeset.number() < void.first).unwrap_or(0);
-                file.add(self.replica.with_keyspace(|k| writes.push(k, &changeset, since_ms)))
-                    .map_err(failed)?;
+        for void in voids {
+            let (floor, last) = self.retained_of(void.region);
+            let (first, mut writes) =
+                (if void.since_ms.is_some() { floor + 1 } else { void.first }, VoidWrites::default());
+            let has_all = is_forced || self.changesets.first_missing(void.region, first - 1) > last;
+            let scan = |changeset: &Changeset| {
+                writes.scan(changeset);
+                Ok(())
+            };
+            if !has_all || !self.read_retained(void.region, first, scan).await.map_err(failed)? && !is_forced
+            {
+                return Err(INCOMPLETE);
             }
-            tokio::task::yield_now().await;
+            scanned.push((void, first, writes));
         }
-        if state() != Some(before) || !is_complete && !is_forced {
-            return Err(INCOMPLETE);
+        for (void, first, mut writes) in scanned {
+            let mut has_any = false;
+            let push = |changeset: &Changeset| {
+                let since_ms = void.since_ms.filter(|_| changeset.number() < void.first).unwrap_or(0);
+                let commands = self.replica.with_keyspace(|k| writes.push(k, changeset, since_ms));
+                has_any |= !commands.is_empty();
+                file.add(commands)
+            };
+            let is_complete = self.read_retained(void.region, first, push).await.map_err(failed)?;
+            if state() != Some(before) || !is_complete && !is_forced {
+                return Err(INCOMPLETE);
+            }
+            let reports = self.with_regions(Regions::reports).unwrap_or_default();
+            let other = reports.iter().find(|it| it.id == void.region && it.id != identity.1);
+            let subject = other.map(|it| format!("-of-{}", it.name)).unwrap_or_default();
+            let (functions, jobs, index) =
+                self.replica.with_keyspace(|k| (writes.functions(k), writes.finish(k), k.index()));
+            if has_any || !jobs.is_empty() {
+                self.regions.void_index.set(index);
+            }
+            file.add(jobs).and_then(|()| file.close(&subject, is_complete)).map_err(failed)?;
+            file.add(functions).and_then(|()| file.close("-functions", true)).map_err(failed)?;
         }
-        file.add(self.replica.with_keyspace(|k| writes.finish(k))).map_err(failed)?;
-        file.finish(is_complete).map_err(failed)?;
+        file.finish().map_err(failed)?;
         self.cluster.warn_of_dropped_data();
         Ok(())
     }
 
     /// Saves and lists the void writes, if the answer of another region tells which they are.
     async fn accept_answer(&self, answer: Answer, is_forced: bool) -> Result<(), CommandError> {
-        let void = match answer.membership {
+        let mut voids = match answer.membership {
             Membership::Member => return Err(STILL_MEMBER),
             Membership::Leaving => return Err(UNDECIDED),
-            Membership::Removed => self.void_after(Some(answer.position)),
+            // The group lacks changesets that it had confirmed.
+            Membership::Removed if answer.position.0 < self.retained_of(self.me()).0 && !is_forced => {
+                return Err(OTHER_HISTORY);
+            }
+            Membership::Removed => vec![self.void_after(Some(answer.position))],
         };
-        self.save_void_writes(&void, is_forced).await?;
+        // This region may have the only copy of the writes of one that was removed with it.
+        let others = self.with_regions(Regions::retained).unwrap_or_default();
+        for (region, (floor, last)) in others.into_iter().filter(|(region, _)| *region != self.me()) {
+            let valid =
+                answer.valid.as_ref().map_or(u64::MAX, |valid| valid.get(&region).copied().unwrap_or(0));
+            voids.extend((valid < last).then(|| Void {
+                region,
+                first: valid.max(floor) + 1,
+                since_ms: None,
+            }));
+        }
+        self.save_void_writes(&voids, is_forced).await?;
         let is_unlisted = self.replica.with_keyspace(|k| {
             k.regions()
                 .filter(|regions| regions.has_forked() && k.level().follows_merge_rules)
@@ -118,7 +177,7 @@ impl Node {
         });
         if let Some(identity) = is_unlisted.filter(|(_, me)| !is_forced && self.changesets.bytes_of(*me) > 0)
         {
-            self.request_in_region(&Request::Removed { identity, last: void.first - 1 }, &[]).await?;
+            self.request_in_region(&Request::Removed { identity, last: voids[0].first - 1 }, &[]).await?;
         }
         Ok(())
     }
@@ -135,14 +194,15 @@ impl Node {
         addresses: &[String],
         is_forced: bool,
     ) -> Result<(), CommandError> {
-        if !self.has_unsaved_writes() {
+        if self.with_regions(Regions::is_removed) != Some(true) {
             return Ok(());
         }
         match Link::connect_to_region(self, addresses, ANY_REGION).await {
             Ok((_, answer)) => self.accept_answer(answer, is_forced).await,
             // Nothing tells which writes the new group has.
             Err(error) if error.to_string().ends_with(OTHER_GROUP.text()) => {
-                self.save_void_writes(&self.void_after(None), is_forced).await
+                is_forced.then_some(()).ok_or(OTHER_HISTORY)?;
+                self.save_void_writes(&[self.void_after(None)], is_forced).await
             }
             Err(error) => Err(CommandError::new(format!("ERR cannot join: {error}"))),
         }
@@ -177,7 +237,7 @@ pub(super) async fn watch(node: &Node) {
                         .await;
                 let Ok((_, answer)) = asked else { continue };
                 match node.accept_answer(answer, false).await {
-                    Err(error) if ![STILL_MEMBER, UNDECIDED, INCOMPLETE].contains(&error) => {
+                    Err(error) if ![STILL_MEMBER, UNDECIDED, INCOMPLETE, OTHER_HISTORY].contains(&error) => {
                         tracing::warn!("{}", error.text())
                     }
                     _ => {}

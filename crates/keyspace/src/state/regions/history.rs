@@ -281,7 +281,7 @@ impl KeyHistory {
     pub(crate) fn has_ended(&self, point_ms: u64, is_new: impl FnOnce() -> bool) -> bool {
         self.effects.is_empty()
             && match (&self.base, &self.marks) {
-                (Some(base), _) => is_past(base.expiry_ms, point_ms),
+                (Some(base), marks) => is_past(base.expiry_ms, point_ms) && (marks.is_none() || is_new()),
                 (None, None) => true,
                 (None, Some(marks)) => {
                     marks.iter().all(|mark| mark.last.time_ms + DELETION_MS < point_ms) && is_new()

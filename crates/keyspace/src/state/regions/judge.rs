@@ -98,6 +98,38 @@ impl Judge<'_> {
 }
 
 impl KeyHistory {
+    /// Whether an effect relies on a key or a member that a concurrent TTL has ended before it (R168).
+    fn is_too_late(
+        &self,
+        effect: &Effect,
+        place: &Place<'_>,
+        args: &[&[u8]],
+        has_expired: bool,
+        rules: &EncodingRules,
+    ) -> bool {
+        let (op, marks) = (effect.op(), self.marks.as_deref());
+        let sets_ttl = matches!(op, Op::Ttl | Op::MemberTtl);
+        if !sets_ttl && (!has_expired || op.is_whole() || only_removes(op)) {
+            return false;
+        }
+        let of_member = match (place, &self.base) {
+            (Place::Member(member), base) if !has_member(base.as_ref(), args, rules) => {
+                marks.map_or(&[][..], |marks| marks.of_member(member))
+            }
+            (_, None) => &[],
+            _ => return false,
+        };
+        let of_key = marks.into_iter().flat_map(Marks::of_key).filter(|_| sets_ttl || self.base.is_none());
+        let mut all = of_key.chain(of_member.iter().filter(|_| sets_ttl || !replaces(op)));
+        match sets_ttl {
+            true => has_expired && self.base.is_none() || !all.any(Mark::is_removal),
+            false => all.any(|mark| {
+                !effect.saw(&mark.last)
+                    && (matches!(mark.last.op(), Op::Ttl | Op::Put) || !of_member.is_empty())
+            }),
+        }
+    }
+
     /// See the module.
     pub(super) fn fold_one(&mut self, effect: Effect, fold: &mut Fold<'_>) {
         let (rules, marks_deletions) = (fold.rules, fold.follows_merge_rules);
@@ -113,6 +145,7 @@ impl KeyHistory {
         };
         let marks_deletion = marks_deletions
             && (op.is_deletion() && !self.marks.as_deref().is_some_and(is_transient) || removes_elements(op));
+        let is_too_late = marks_deletions && self.is_too_late(&effect, &place, &args, has_expired, rules);
         match (&self.base, &mut self.marks) {
             (Some(Stored { value, .. }), Some(marks)) if fits(op, value) => {
                 if replaces(op) {
@@ -141,7 +174,7 @@ impl KeyHistory {
         };
         if !is_done {
             judge.list(Reason::Refused, None, LostValue::None);
-        } else if written.is_some_and(is_cut_short) {
+        } else if is_too_late || written.is_some_and(is_cut_short) {
             judge.list(Reason::Expires, None, LostValue::None);
         }
         if let Some(marks) =

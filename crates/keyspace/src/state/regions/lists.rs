@@ -63,8 +63,18 @@ pub(super) fn run(op: Op, args: &[&[u8]], list: &mut List, rules: &EncodingRules
     has_all.then_some(())
 }
 
-/// The position of an element that had this index in a list of `old_len`. Concurrent writes may have moved either end.
+/// Whether no equal element is near this one. Otherwise only its index identifies it.
+pub(crate) fn is_distinct(list: &List, index: usize) -> bool {
+    let (near, element) = (list.iter_from(index.saturating_sub(2 * DISTANCE_MAX)), list.get(index));
+    near.take(4 * DISTANCE_MAX + 1).filter(|other| Some(*other) == element).count() == 1
+}
+
+/// The position of an element that had this index in a list of `old_len`, which is 0 if it was not distinct. Concurrent writes may have
+/// moved either end.
 fn find_near(list: &List, element: &[u8], index: usize, old_len: usize) -> Option<usize> {
+    if old_len == 0 {
+        return (list.get(index) == Some(element)).then_some(index);
+    }
     let places = [index, (index + list.len()).saturating_sub(old_len)];
     let near = |place: usize| {
         let first = place.saturating_sub(DISTANCE_MAX).min(list.len());

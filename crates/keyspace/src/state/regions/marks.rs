@@ -197,6 +197,11 @@ impl Marks {
         self.whole.retain(|mark| mark.is_removal());
     }
 
+    /// The marks that are not those of members.
+    pub(crate) fn of_key(&self) -> &[Mark] {
+        &self.whole
+    }
+
     /// The marks of the writes of the whole value.
     pub(crate) fn of_value(&self) -> impl Iterator<Item = &Mark> {
         self.whole.iter().filter(|mark| !mark.is_removal() && !is_ttl(mark.last.op()))

@@ -23,7 +23,7 @@ pub(crate) mod conflicts;
 pub(crate) mod effect;
 pub(crate) mod history;
 mod judge;
-mod lists;
+pub(crate) mod lists;
 pub(crate) mod marks;
 pub(crate) mod note;
 pub(crate) mod progress;

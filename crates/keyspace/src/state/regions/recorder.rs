@@ -60,6 +60,8 @@ pub(crate) struct Element {
     pub(crate) number: Option<usize>,
     /// It has read a key, so its further writes may depend on that.
     pub(crate) has_read: bool,
+    /// One of its writes has replied with a value or with the outcome of a condition.
+    pub(crate) has_result: bool,
     /// Some region would have forwarded it, so its messages go to all regions.
     pub(crate) is_forwardable: bool,
 }

@@ -46,6 +46,10 @@ pub(crate) struct Replay {
     #[arg(long, value_name = "PREFIX", default_value = "")]
     key_prefix: String,
 
+    /// Send a command of the file under the name that the cluster has for it. May be repeated
+    #[arg(long, num_args = 2, value_names = ["COMMAND", "NAME"])]
+    rename_command: Vec<String>,
+
     #[command(flatten)]
     login: LoginOptions,
 }
@@ -69,6 +73,7 @@ pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
     let client =
         login.open(&addr, REPLY_TIMEOUT).with_context(|| format!("the node {addr} is unreachable"))?;
     let mut target = Target::open(client, &command.key_prefix, total, &writes.digest())?;
+    target.renames.clone_from(&command.rename_command);
     let earlier = target.progress();
     if earlier.done > 0 {
         writeln!(io::stdout(), "an earlier run has stopped after write {} of {total}", earlier.done)?;

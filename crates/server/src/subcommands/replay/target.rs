@@ -28,6 +28,8 @@ pub(super) struct Progress {
 /// The cluster that receives the writes.
 pub(super) struct Target {
     client: Client,
+    /// Old and new names of commands, in turn.
+    pub(super) renames: Vec<String>,
     key: String,
     /// Ends the value of the key, and identifies the file.
     suffix: String,
@@ -64,6 +66,7 @@ impl Target {
         let version = admin::cluster_version(&mut client);
         let mut target = Self {
             client,
+            renames: Vec::new(),
             key: format!("{prefix}{PROGRESS_KEY}"),
             suffix: format!(" of {total} writes, checksum {digest}"),
             progress: Progress::default(),
@@ -157,7 +160,14 @@ impl Target {
         let (owners, lines): (Vec<_>, Vec<_>) = lines.into_iter().unzip();
         for _ in 0..ATTEMPTS_MAX {
             self.check_progress()?;
-            let mut replies = self.client.pipeline(lines.iter().map(|line| Vec::from_iter(line.iter())))?;
+            let renamed = lines.iter().map(|line| {
+                let mut words = Vec::from_iter(line.iter().map(Vec::as_slice));
+                let pair =
+                    self.renames.chunks(2).find(|pair| pair[0].as_bytes().eq_ignore_ascii_case(words[0]));
+                words[0] = pair.map_or(words[0], |pair| pair[1].as_bytes());
+                words
+            });
+            let mut replies = self.client.pipeline(renamed)?;
             let last = replies.pop().context("nothing was sent")?;
             if let Some((owner, why)) =
                 owners.iter().zip(&replies).find_map(|(owner, reply)| Some((*owner, reply.as_error()?)))
