@@ -11,9 +11,10 @@ import statistics
 import sys
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from functools import partial
 from itertools import count
+from multiprocessing import get_context
 from pathlib import Path
 
 from generator import KEY_COUNT, Load, fill, numbered, request
@@ -90,9 +91,21 @@ def cost(args: argparse.Namespace) -> None:
     row(f"{statistics.median(times) * 1000:.0f}", f"{max(times) * 1000:.0f}")
 
 
+def longest_pause(stop: Path, port: int) -> float:
+    """Writes until the file `stop` exists. It has its own process, because the relay would delay a thread."""
+    pause = 0.0
+    with socket.create_connection(("127.0.0.1", port)) as connection:
+        while not stop.exists():
+            begun = time.monotonic()
+            command(connection, "INCR", "probe")
+            pause = max(pause, time.monotonic() - begun)
+            time.sleep(0.005)
+    return pause
+
+
 def merge(args: argparse.Namespace, name: str, load: Callable[[int], Load], writes: int, read: Callable[[int], object], *setup: str) -> None:
     """Each region runs its load in a partition. A client of each measures its longest wait until the regions have merged."""
-    group, is_merging = Group(args), True
+    group, stop = Group(args), Path(args.folder) / "merged"
     if setup:
         call(group.east, *setup)
         group.rest()
@@ -105,27 +118,18 @@ def merge(args: argparse.Namespace, name: str, load: Callable[[int], Load], writ
             written += load(port).run(1, port).requests
         return written
 
-    def longest_pause(port: int) -> float:
-        pause = 0.0
-        with socket.create_connection(("127.0.0.1", port)) as connection:
-            while is_merging:
-                begun = time.monotonic()
-                command(connection, "INCR", "probe")
-                pause = max(pause, time.monotonic() - begun)
-                time.sleep(0.005)
-        return pause
-
-    with ThreadPoolExecutor() as pool:
+    with ThreadPoolExecutor() as pool, ProcessPoolExecutor(2, get_context("spawn")) as clients:
         written = min(pool.map(write, group.ports))
         memory = max(int(info(port, "replication")["quorate_unsettled_bytes"]) for port in group.ports)
-        pauses = pool.map(longest_pause, group.ports)
+        pauses = clients.map(partial(longest_pause, stop), group.ports)
+        until(lambda: all("1" in str(call(port, "EXISTS", "probe")) for port in group.ports))
         for link in group.links:
             link.heal()
         try:
             seconds = group.seconds_to_converge()
             until(lambda: all("state=merging" not in str(info(port, "replication")) for port in group.ports))
         finally:
-            is_merging = False
+            stop.touch()
         pause = max(pauses)
     group.rest()
     if len({str((call(port, "GET", "probe"), read(port))) for port in group.ports}) > 1:

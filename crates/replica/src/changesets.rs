@@ -26,8 +26,8 @@ use crate::durable::durable;
 
 /// The directory within the data directory.
 const DIRECTORY: &str = "changesets";
-/// A segment is written at this size.
-const SEGMENT_BYTES: u64 = 4 << 20;
+/// A segment is written at this size. Reading one pauses the node.
+const SEGMENT_BYTES: u64 = 1 << 20;
 
 /// Files are removed in steps this far apart. On a file system that discards freed blocks, a burst delays the fsync of the log.
 const REMOVAL_INTERVAL_MS: u64 = 250;
@@ -287,8 +287,8 @@ impl Changesets {
         self.check_writes(&mut self.state.borrow_mut()).map_or(Ok(()), Err)
     }
 
-    /// Changesets of a region from a number on: about `bytes_max` or fewer. Empty if this node lacks that number. May read a file of a few
-    /// megabytes. A damaged file is removed, so that it is fetched again.
+    /// Changesets of a region from a number on: about `bytes_max` or fewer. Empty if this node lacks that number. May read a file of about
+    /// a megabyte. A damaged file is removed, so that it is fetched again.
     #[must_use]
     pub fn read(&self, region: RegionId, from: u64, bytes_max: usize) -> Vec<Changeset> {
         let state = &mut *self.state.borrow_mut();

@@ -3,7 +3,7 @@
 //! The target has received other writes meanwhile, so a command changes as little as possible. The effects of one millisecond form one
 //! write, which therefore has whole transactions. A ONCE request is a write of its own, which the target skips if it has executed a retry.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_data::small_bytes::SmallBytes;
@@ -16,7 +16,7 @@ use crate::state::contents::take_whole;
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::regions::Buffers;
 use crate::state::regions::changeset::{Changeset, from_bytes, parse_body};
-use crate::state::regions::effect::{Effect, Op, encode, number};
+use crate::state::regions::effect::{Effect, Op, dump, encode, number};
 use crate::state::regions::marks::Place;
 use crate::state::regions::note::{Executed, NOTE_DB, Note};
 use crate::state::regions::run::only_removes;
@@ -33,6 +33,10 @@ const EXPIRE_MEMBER: &[u8] =
     local word = letter == 'H' and 'FIELDS' or 'MEMBERS' \
     if letter and ARGV[2] == '0' then redis.call(letter .. 'PERSIST', KEYS[1], word, 1, ARGV[1]) \
     elseif letter then redis.call(letter .. 'PEXPIREAT', KEYS[1], ARGV[2], word, 1, ARGV[1]) end";
+
+/// The arguments are an expiry time, or 0, and a DUMP payload.
+const RESTORE_IF_MISSING: &[u8] =
+    b"if redis.call('EXISTS', KEYS[1]) == 0 then redis.call('RESTORE', KEYS[1], ARGV[1], ARGV[2], 'ABSTTL') end";
 
 /// The end of a script whose start defines `scripts`. The arguments are those of ONCERESTORE, and commands. Each command follows its
 /// database and the number of its words. A command that starts with a number calls that script with its key and its arguments.
@@ -93,6 +97,8 @@ pub struct VoidWrites {
     /// The changed job queues, each with the number of its first void job.
     queues: BTreeMap<(usize, Vec<u8>), u64>,
     expiries: Expiries,
+    /// The keys whose TTL has changed since their last whole value. They may have expired in the target.
+    extended: BTreeSet<(usize, Vec<u8>)>,
     /// The number of effects so far.
     count: u64,
     has_config: bool,
@@ -212,6 +218,11 @@ impl VoidWrites {
     fn lines(&mut self, keyspace: &Keyspace, db: usize, key: &[u8], effect: &Effect) -> Vec<Line> {
         let (op, (expiry_ms, args), rules) = (effect.op(), effect.parse(), &keyspace.settings.rules);
         let expiry_ms = self.expiries.last(&(db, key.to_vec(), None), self.count, expiry_ms);
+        match op {
+            Op::Ttl => _ = self.extended.insert((db, key.to_vec())),
+            _ if op.is_whole() => _ = self.extended.remove(&(db, key.to_vec())),
+            _ => {}
+        }
         let expire_member = match Place::of(op, &args) {
             Place::Member(member) if op == Op::MemberTtl || number(&args, 2) != 0 => {
                 let ms = self.expiries.last(
@@ -262,10 +273,22 @@ impl VoidWrites {
         lines
     }
 
-    /// The writes that add the void jobs which are unfinished or dead-letter jobs.
+    /// The writes that bring back keys whose TTL was extended, and add the void jobs which are unfinished or dead-letter jobs.
     #[must_use]
     pub fn finish(self, keyspace: &Keyspace) -> Vec<Commands> {
         let mut writes = Vec::new();
+        for (db, key) in &self.extended {
+            let record = keyspace
+                .record(*db, key)
+                .filter(|record| !matches!(record.value, Value::Lock(_) | Value::Queue(_)));
+            let Some((record, payload)) = record.and_then(|record| Some((record, dump(&record.value)?)))
+            else {
+                continue;
+            };
+            let line =
+                script(RESTORE_IF_MISSING, key, [record.expire_at_ms().to_string().as_bytes(), &payload]);
+            writes.extend(fits_script(&line).then(|| vec![encoded(*db, &line)]));
+        }
         for ((db, key), first) in self.queues {
             let Some(queue) = keyspace.queue(db, &key) else { continue };
             let settings =

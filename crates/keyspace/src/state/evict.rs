@@ -402,7 +402,7 @@ impl Keyspace {
         }
     }
 
-    fn record(&self, db: usize, key: &[u8]) -> Option<&Record> {
+    pub(crate) fn record(&self, db: usize, key: &[u8]) -> Option<&Record> {
         self.databases.get(db)?.table.get(self.hash(key), key)
     }
 }

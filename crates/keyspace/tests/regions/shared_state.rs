@@ -140,7 +140,10 @@ fn the_lost_writes_file_repeats_the_void_writes() {
             assert!(!reply.contains("-ERR"), "{lines}: {reply}");
         }
         let (expected, lines) = (contents(&group.regions[EAST].leader), take_over_from_east(&mut group));
-        assert!(!is_once || lines.len() == writes.len());
+        assert!(
+            !is_once || lines.len() == writes.len() + 1,
+            "one line for each request, and one for the key with EXPIRE"
+        );
         replay(&mut group, &lines);
         assert_same(&expected, &contents(&group.regions[WEST].leader), "east and the replay");
     }
@@ -149,11 +152,12 @@ fn the_lost_writes_file_repeats_the_void_writes() {
 #[test]
 fn a_late_replay_keeps_the_keys_whose_ttl_was_extended() {
     let mut group = Group::new(2);
-    group.settle();
+    group.run(EAST, "HSET old f 1; PEXPIRE old 1000");
+    group.pass(300, 100);
     group.cut(EAST, WEST);
     group.run(EAST, "SET a 1 PX 500; INCR b; PEXPIRE b 500; INCR b; HSETEX h PX 500 FIELDS 2 f 1 g 1; INCR window; PEXPIRE window 500");
     group.pass(200, 100);
-    group.run(EAST, "PERSIST a; EXPIRE b 9000; HEXPIRE h 9000 FIELDS 1 f");
+    group.run(EAST, "PERSIST old; PERSIST a; EXPIRE b 9000; HEXPIRE h 9000 FIELDS 1 f");
     group.pass(1000, 100);
     group.run(EAST, "INCR window");
     let (expected, lines) = (contents(&group.regions[EAST].leader), take_over_from_east(&mut group));

@@ -124,6 +124,7 @@ impl Node {
         };
         let written = client.position.written.get();
         let is_own_void = written <= self.regions.void_index.get()
+            && self.check_member().is_ok()
             && client.position.reported_void.replace(written) != written;
         let is_void = self.take_void_forwarded(client) || is_own_void;
         self.with_regions(count).filter(|_| !is_void)

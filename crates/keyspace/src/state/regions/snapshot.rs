@@ -66,7 +66,7 @@ pub(crate) fn take_items<E: From<DecodeError>>(
     Ok(())
 }
 
-/// Writes a clone of the state.
+/// Writes a clone of the state, and releases what it has written.
 #[derive(Debug)]
 pub(crate) struct Writer {
     regions: Box<Regions>,
@@ -75,18 +75,11 @@ pub(crate) struct Writer {
     state: (usize, bool),
     /// The next bucket, the next history in it, and the next field of that history's base.
     next: (usize, usize, Option<usize>),
-    conflict: usize,
 }
 
 impl Writer {
     pub(crate) fn new(regions: &Regions) -> Self {
-        Self {
-            regions: Box::new(regions.clone()),
-            has_begun: false,
-            state: (0, false),
-            next: (0, 0, None),
-            conflict: 0,
-        }
+        Self { regions: Box::new(regions.clone()), has_begun: false, state: (0, false), next: (0, 0, None) }
     }
 
     /// The next bytes. Empty at the end.
@@ -125,8 +118,8 @@ impl Writer {
             }
             (self.state, self.next) = ((self.state.0 + 1, false), (0, 0, None));
         }
-        put_conflict(body, conflicts.list.get(self.conflict)?);
-        self.conflict += 1;
+        put_conflict(body, conflicts.list.get(0)?);
+        conflicts.list.remove(0);
         Some(CONFLICT)
     }
 }
