@@ -10,7 +10,10 @@ use rustix::fs::{Mode, OFlags, fstat, fstatvfs, ftruncate};
 use crate::clock::Instant;
 
 /// The bytes freed per step. After each step the thread sleeps for twice as long as the step took.
-const STEP_BYTES: u64 = 8 << 20;
+/// An fsync may wait for several steps, and a disk that discards freed blocks needs about 2 ms for each megabyte.
+const STEP_BYTES: u64 = 1 << 20;
+/// A file with less than this after its first step is freed at once, so that small files do not fill the queue.
+const QUEUED_BYTES_MIN: u64 = 3 << 20;
 /// The length of the queue. Further files are freed at once.
 const FILES_MAX: usize = 32;
 /// With less free space than this, a file is freed at once.
@@ -29,7 +32,7 @@ static QUEUE: LazyLock<mpsc::SyncSender<OwnedFd>> = LazyLock::new(|| {
 pub(super) fn remove(path: &Path) -> rustix::io::Result<()> {
     let file = rustix::fs::open(path, OFlags::RDWR | OFlags::CLOEXEC | OFlags::NOFOLLOW, Mode::empty());
     rustix::fs::unlink(path)?;
-    if let Some(file) = file.ok().filter(|file| next_length(file).is_some()) {
+    if let Some(file) = file.ok().filter(|file| next_length(file) >= Some(QUEUED_BYTES_MIN)) {
         let _or_at_once = QUEUE.try_send(file);
     }
     Ok(())
