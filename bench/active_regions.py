@@ -6,6 +6,7 @@ over to separate machines is the CPU time of the writing node per command. Needs
 """
 
 import argparse
+import os
 import socket
 import statistics
 import sys
@@ -91,16 +92,26 @@ def cost(args: argparse.Namespace) -> None:
     row(f"{statistics.median(times) * 1000:.0f}", f"{max(times) * 1000:.0f}")
 
 
-def longest_pause(stop: Path, port: int) -> float:
-    """Writes until the file `stop` exists. It has its own process, because the relay would delay a thread."""
+def longest_call(stop: Path, action: Callable[[], object]) -> float:
+    """Repeats an action until the file `stop` exists. It needs its own process, because the relay would delay a thread."""
     pause = 0.0
-    with socket.create_connection(("127.0.0.1", port)) as connection:
-        while not stop.exists():
-            begun = time.monotonic()
-            command(connection, "INCR", "probe")
-            pause = max(pause, time.monotonic() - begun)
-            time.sleep(0.005)
+    while not stop.exists():
+        begun = time.monotonic()
+        action()
+        pause = max(pause, time.monotonic() - begun)
+        time.sleep(0.005)
     return pause
+
+
+def longest_pause(stop: Path, port: int) -> float:
+    with socket.create_connection(("127.0.0.1", port)) as connection:
+        return longest_call(stop, lambda: command(connection, "INCR", "probe"))
+
+
+def longest_disk_write(stop: Path) -> float:
+    """The same for durable writes to a plain file, which show the stalls of the disk."""
+    with open(os.open(stop.with_name("probe"), os.O_CREAT | os.O_WRONLY | os.O_DSYNC), "wb", buffering=0) as file:
+        return longest_call(stop, lambda: os.pwrite(file.fileno(), b"x", 0))
 
 
 def merge(args: argparse.Namespace, name: str, load: Callable[[int], Load], writes: int, read: Callable[[int], object], *setup: str) -> None:
@@ -118,9 +129,10 @@ def merge(args: argparse.Namespace, name: str, load: Callable[[int], Load], writ
             written += load(port).run(1, port).requests
         return written
 
-    with ThreadPoolExecutor() as pool, ProcessPoolExecutor(2, get_context("spawn")) as clients:
+    with ThreadPoolExecutor() as pool, ProcessPoolExecutor(3, get_context("spawn")) as clients:
         written = min(pool.map(write, group.ports))
         memory = max(int(info(port, "replication")["quorate_unsettled_bytes"]) for port in group.ports)
+        stall = clients.submit(longest_disk_write, stop)
         pauses = clients.map(partial(longest_pause, stop), group.ports)
         until(lambda: all("1" in str(call(port, "EXISTS", "probe")) for port in group.ports))
         for link in group.links:
@@ -134,8 +146,8 @@ def merge(args: argparse.Namespace, name: str, load: Callable[[int], Load], writ
     group.rest()
     if len({str((call(port, "GET", "probe"), read(port))) for port in group.ports}) > 1:
         raise SystemExit("the regions differ")
-    table(f"A partition, with {name}:", [], ["writes on each side", "MB of histories", "seconds until converged", "longest pause, ms"])
-    row(f"{written:,}", memory >> 20, f"{seconds:.1f}", f"{pause * 1000:.0f}")
+    table(f"A partition, with {name}:", [], ["writes on each side", "MB of histories", "seconds until converged", "longest pause, ms", "of the disk"])
+    row(f"{written:,}", memory >> 20, f"{seconds:.1f}", f"{pause * 1000:.0f}", f"{stall.result() * 1000:.0f}")
 
 
 def partition(args: argparse.Namespace, keys: int) -> None:
@@ -153,11 +165,18 @@ def capped_list(args: argparse.Namespace) -> None:
     merge(args, f"a list capped at {KEY_COUNT:,} elements", load, PARTITION_WRITES // 10, lambda port: call(port, "LRANGE", "feed", "0", "-1"), *setup)
 
 
+def leaderboard(args: argparse.Namespace) -> None:
+    load = Load(["ZINCRBY", "board", "1", request("SET")[1]], pipeline=16, keys=PARTITION_WRITES // 2)
+    best = ["ZRANGE", "board", "-1000", "-1", "WITHSCORES"]
+    merge(args, f"a sorted set of {load.keys:,} members", lambda _: load, PARTITION_WRITES, lambda port: call(port, *best))
+
+
 PARTS: dict[str, Callable[[argparse.Namespace], None]] = {
     "cost": cost,
     "partition": partial(partition, keys=KEY_COUNT),
     "many-keys": partial(partition, keys=PARTITION_WRITES),
     "capped-list": capped_list,
+    "leaderboard": leaderboard,
 }
 
 if __name__ == "__main__":

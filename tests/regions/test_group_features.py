@@ -1,6 +1,7 @@
 """What active-active regions share beside their keys: messages, confirmations, snapshots and Redis replicas."""
 
 import pytest
+from backups import warnings
 from cluster import eventually
 from test_active_regions import group, merge, order, refused, region, states  # noqa: F401
 from test_transfer import arrives, beside  # noqa: F401
@@ -73,6 +74,11 @@ def test_a_redis_replica_follows_the_writes_of_both_regions(region, beside):
         assert contents(replica) == contents(east)
 
 
+def counted_memory(node):
+    memory = node.info("memory")
+    return int(memory["used_memory"]) - int(memory["mem_not_counted_for_evict"])
+
+
 def test_a_full_cache_that_is_cut_off_keeps_old_and_new_keys(region):
     east, west = region("east"), region("west")
     group(east, west)
@@ -82,7 +88,43 @@ def test_a_full_cache_that_is_cut_off_keeps_old_and_new_keys(region):
     for node in (east, west):
         node.link.cut()
     eventually(lambda: states(east)["west"] == "unreachable", "east notices")
-    east.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", int(east.info("memory")["used_memory"]) - 500_000)
+    east.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lru", "maxmemory", counted_memory(east) - 500_000)
     for key in new:
         east.call("SET", key, "x" * 20_000)
     assert east.call("EXISTS", *old, *new) == 100
+
+
+def test_eviction_asks_the_regions_that_it_reaches(region):
+    east, west, north = (region(name, "maxmemory-policy=allkeys-lfu", "lfu-decay-time=0") for name in ("east", "west", "north"))
+    group(east, west, north)
+    north.kill()
+    eventually(lambda: states(east)["north"] == "unreachable", "east notices")
+    hot = [f"hot:{n}" for n in range(30)]
+    west.call("MSET", *(word for key in hot for word in (key, 1)))
+    west.call("MGET", *hot * 200)
+    east.call("CONFIG", "SET", "maxmemory", counted_memory(east) + 1_000_000)
+    for n in range(600):
+        eventually(lambda n=n: east.call("SET", f"page:{n}", "x" * 50_000), "there is room")
+    eventually(lambda: int(east.info("stats")["evicted_keys"]) > 200, "east evicts")
+    assert east.call("EXISTS", *hot) == len(hot)
+
+
+def test_a_request_runs_in_the_home_of_its_watched_key(region):
+    east, west = region("east", "write-timeout=600000"), region("west")
+    group(east, west)
+    with west.connect(timeout=60) as c:
+        request = [("WATCH", "home:price"), ("MULTI",), ("ONCE", c.call("ONCE"), 1), ("INCR", "cart"), ("EXEC",)]
+        assert [c.pipeline(request)[-1][-1] for _ in range(2)] == [1, 1]
+
+
+def test_a_node_warns_of_conflicts_that_leave_the_list_early(region):
+    nodes = east, west = region("east", "region-conflicts-max=5"), region("west")
+    group(east, west)
+    for node in nodes:
+        node.link.cut()
+    for node in nodes:
+        node.call("MSET", *(word for n in range(9) for word in (n, node.port)))
+    for node in nodes:
+        node.link.heal()
+    eventually(lambda: "raise region-conflicts-max" in warnings(east), "east warns")
+    assert "conflicts" not in warnings(west)

@@ -162,7 +162,9 @@ def test_void_users_functions_and_confirmations_are_reported(region, tmp_path):
         order(west, "TAKEOVER", "east")
         eventually(lambda: not is_ready(east), "east learns of it")
         assert order(east, "JOIN", at(west)).endswith(": fired")
-        assert c.call("QUORATE", "REGION", "WAIT", 1, 50_000) == 0
+        assert c.pipeline([("QUORATE", "REGION", "WAIT", 1, 50_000)] * 2) == [0, 0]
+        east.link.heal()
+        assert c.pipeline([("SET", "new", 1), ("QUORATE", "REGION", "WAIT", 1, 50_000)]) == ["OK", 1]
     west.terminate()
     west.args += ["--config", str(tmp_path / "node.conf")]
     west.launch().wait_answers()

@@ -149,6 +149,11 @@ impl<E: Clone> Tree<E> {
         self.root.update(ByKey::new(seek), change).0
     }
 
+    /// Modifies all elements, in their order. The change must not affect the order.
+    pub fn update_all(&mut self, mut change: impl FnMut(&mut E)) {
+        self.root.update_all(&mut change);
+    }
+
     /// Inserts an element before `position`, which may equal the length.
     ///
     /// # Panics
@@ -293,6 +298,18 @@ impl<E: Clone> Node<E> {
                     children[i].first = children[i].node.first().clone();
                 }
                 (result, is_first && i == 0)
+            }
+        }
+    }
+
+    fn update_all(&mut self, change: &mut impl FnMut(&mut E)) {
+        match self {
+            Self::Leaf(elements) => Arc::make_mut(elements).iter_mut().for_each(change),
+            Self::Inner(children) => {
+                for child in Arc::make_mut(children) {
+                    child.node.update_all(change);
+                    child.first = child.node.first().clone();
+                }
             }
         }
     }

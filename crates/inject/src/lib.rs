@@ -99,6 +99,18 @@ bugs! {
     EqualWritesUnlisted,
     /// A delete that a concurrent write undoes is not listed (R207).
     LostRemovalUnlisted,
+    /// In a large collection, the removal of a recently written member leaves no mark, although other regions have that member (R207).
+    KnownMemberCountsAsNew,
+    /// A history is dropped without being folded, although another region has not seen its effects (R170).
+    UnseenHistoryDropped,
+    /// A key that a rebuild has dropped and meets again is not installed (R171).
+    DroppedKeyStaysOutdated,
+    /// The checkpoint drops a missing key that the rebuild may still create (R190).
+    CheckpointPrunedUnderRebuild,
+    /// The ONCE results in a rebuild take effect before its keys do (R208).
+    ResultPrecedesRebuild,
+    /// Two histories of a region are compared only by their last changesets (R206).
+    PausesIgnored,
     /// The result of a ONCE request stays in the region that has executed it (R208).
     OnceResultStays,
     /// A command sees the old value of a key that a finished rebuild has not installed yet (R171).

@@ -41,6 +41,27 @@ const BUGS: &[(Bug, Test)] = &[
     ),
     (Bug::EqualWritesUnlisted, Test::Rule(regions::the_merge_rules_of_the_manual_hold)),
     (Bug::LostRemovalUnlisted, Test::Rule(regions::the_merge_rules_of_the_manual_hold)),
+    (
+        Bug::KnownMemberCountsAsNew,
+        Test::Rule(regions::merging::a_losing_removal_from_a_large_collection_is_listed),
+    ),
+    (Bug::UnseenHistoryDropped, Test::Rule(regions::merging::a_write_is_listed_however_late_it_loses)),
+    (
+        Bug::DroppedKeyStaysOutdated,
+        Test::Rule(regions::rebuilds::a_key_that_has_ended_and_returned_is_installed),
+    ),
+    (
+        Bug::CheckpointPrunedUnderRebuild,
+        Test::Rule(regions::rebuilds::a_second_rebuild_applies_each_write_once),
+    ),
+    (
+        Bug::ResultPrecedesRebuild,
+        Test::Rule(regions::rebuilds::results_and_captures_take_effect_with_the_rebuild),
+    ),
+    (
+        Bug::PausesIgnored,
+        Test::Rule(regions::rebuilds::a_rollback_is_recognized_after_its_changesets_are_dropped),
+    ),
     (Bug::OnceResultStays, Test::Rule(regions::shared_state::the_result_of_a_request_moves_with_the_home)),
     (
         Bug::OutdatedKeyIsServed,

@@ -4,6 +4,7 @@ mod group;
 pub(crate) mod merging;
 pub(crate) mod pairs;
 pub(crate) mod random;
+pub(crate) mod rebuilds;
 pub(crate) mod shared_state;
 
 use quorate_keyspace::regions::{Change, Changeset, ChangesetError, LostValue, Request};

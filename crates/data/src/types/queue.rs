@@ -57,6 +57,7 @@ use groups::Groups;
 use rate_limit::QueueWindow;
 use reserved::{Reservation, Reserved};
 
+pub use delta::QueueUndo;
 pub(crate) use snapshot::QueueBuilder;
 
 pub use calls::CallResult;

@@ -9,13 +9,14 @@ use quorate_data::types::queue::{Job, Queue, Settings, State, Task};
 use quorate_data::value::Value;
 use quorate_script::Sha;
 
-use super::SCRIPT_BYTES_MAX;
 use super::guard::Guard;
 use super::keys::{KeyChange, PAYLOAD_BYTES_MAX};
+use super::{Commands, SCRIPT_BYTES_MAX, commands_of};
 use crate::command::Change;
 use crate::psync::translate::KeyWriter;
 use crate::state::deferred_effects::{ChangedQueue, DeferredEffects};
 use crate::state::keyspace::Keyspace;
+use crate::state::psync_journal::Journal;
 
 /// The arguments are the SHA-1 of the old payload, the new payload, and commands. Each command follows the number of its words, and its
 /// addition if that may be among the skipped ones in the second key.
@@ -129,6 +130,20 @@ impl Keyspace {
         });
     }
 
+    /// The commands that repeat the change of a queue, without a replay of log entries.
+    pub(crate) fn queue_commands(
+        &self,
+        db: usize,
+        key: &[u8],
+        changed: ChangedQueue,
+        new: &Queue,
+    ) -> Commands {
+        let mut journal = Box::<Journal>::default();
+        journal.deferred = Some(DeferredEffects { now_ms: self.time_ms(), ..DeferredEffects::default() });
+        self.put_queue(&mut KeyWriter { journal: &mut journal, db, key }, changed, new);
+        commands_of(journal.events)
+    }
+
     pub(super) fn put_queue(&self, out: &mut KeyWriter<'_>, changed: ChangedQueue, new: &Queue) {
         let (empty, now_ms) = (Queue::default(), out.journal.deferred().now_ms);
         let base = changed.base.as_ref().unwrap_or(&empty);
@@ -183,12 +198,18 @@ impl Keyspace {
             remove_unchanged(&mut old, &mut own, now_ms);
             let (old, own) = (payload(old), payload(own));
             if old.len() + own.len() <= PAYLOAD_BYTES_MAX {
-                lines[..setting_count].iter().for_each(|line| out.journal.line(out.db, &line.words()));
+                // A queue that resumes before the merge would run jobs whose effects the file has.
+                let resumes = base.settings().is_paused && !new.settings().is_paused;
+                let (before, after) = lines[..setting_count].split_at(setting_count - usize::from(resumes));
+                before.iter().for_each(|line| out.journal.line(out.db, &line.words()));
                 if optional.0.is_empty() || old.len() + own.len() > SCRIPT_BYTES_MAX {
-                    return out.line("RESTORE", &[b"0", &own, b"MERGE", &old]);
+                    out.line("RESTORE", &[b"0", &own, b"MERGE", &old]);
+                } else {
+                    let head: [&[u8]; 7] =
+                        [b"EVAL", MERGE_UNLESS_SKIPPED, b"2", out.key, &skipped, &own, &old];
+                    out.journal.line(out.db, &[&head[..], &optional.words()].concat());
                 }
-                let head: [&[u8]; 7] = [b"EVAL", MERGE_UNLESS_SKIPPED, b"2", out.key, &skipped, &own, &old];
-                return out.journal.line(out.db, &[&head[..], &optional.words()].concat());
+                return after.iter().for_each(|line| out.journal.line(out.db, &line.words()));
             }
         } else if !is_exact && lines.len() <= MERGED_MAX {
             let old = changed.base.map(payload).unwrap_or_default();

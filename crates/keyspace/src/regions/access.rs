@@ -275,7 +275,8 @@ impl Keyspace {
 
     /// Whether this cluster may choose a key for eviction. Nothing tells whether a region that is cut off uses a shared key, so only a key
     /// that it cannot have is evicted meanwhile (R172).
-    pub(crate) fn may_evict(&self, db: usize, key: &[u8]) -> bool {
+    #[must_use]
+    pub fn may_evict(&self, db: usize, key: &[u8]) -> bool {
         let is_new = |regions: &Regions| {
             let oldest = regions.checkpoint.as_ref().unwrap_or(&regions.live);
             oldest

@@ -112,12 +112,20 @@ impl RegionCopy {
             ..Core::default()
         };
         let (mut writer, mut body) = (
-            Writer::new(&Regions { core, live, installing: source.installing, ..Regions::default() }),
+            Writer::new(&Regions {
+                core,
+                live,
+                installing: source.installing,
+                follows_merge_rules: has_notes,
+                ..Regions::default()
+            }),
             Vec::new(),
         );
         put_bytes(&mut body, &to_bytes(&(source.core.me, keyspace.time_ms())));
         body.extend(
-            std::iter::repeat_with(|| writer.slice()).take_while(|slice| !slice.is_empty()).flatten(),
+            std::iter::repeat_with(|| writer.slice(&mut Vec::new()))
+                .take_while(|slice| !slice.is_empty())
+                .flatten(),
         );
         put_item(out, STATE, &body);
         Ok(keyspace.time_ms())

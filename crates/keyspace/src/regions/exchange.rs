@@ -172,10 +172,10 @@ impl Regions {
             }
         }
         for (db, key, time_ms, bytes) in effects {
-            if db == NOTE_DB && is_new_to_clients {
-                let is_current =
-                    |note: &Note| target == Target::Live || !matches!(note, Note::Message { .. });
-                around.notes.extend(from_bytes(bytes).ok().filter(is_current));
+            if db == NOTE_DB && (target == Target::Live || is_injected(Bug::ResultPrecedesRebuild)) {
+                around.notes.extend(from_bytes(bytes).ok());
+            } else if db == NOTE_DB {
+                self.state(target).notes.add(bytes, is_new_to_clients);
             }
             let Some(database) = around.databases.get(db) else { continue };
             let effect = Effect { origin: origin.clone(), time_ms, bytes: SmallBytes::new(bytes) };
@@ -215,9 +215,17 @@ impl Regions {
         let is_missing =
             |id: KeyId<'_>| *prunes && around.databases[id.db].table.get(id.hash, id.key).is_none();
         live.progress.advance(core.me);
-        let fold = &mut Fold::new(&live.progress, around.rules, conflicts, bases, *prunes);
+        let fold = &mut Fold::new(&live.progress, around.rules, conflicts, bases, *prunes, Target::Live);
         let prune = |id: KeyId<'_>| {
-            checkpoint.iter_mut().filter(|_| is_missing(id)).for_each(|state| state.keys.remove_if_blank(id));
+            let is_needed = |rebuild: &MergeState| {
+                rebuild.keys.contains(id) && !is_injected(Bug::CheckpointPrunedUnderRebuild)
+            };
+            if let Some(checkpoint) = checkpoint
+                && is_missing(id)
+                && !rebuild.as_ref().is_some_and(is_needed)
+            {
+                checkpoint.keys.remove_if_blank(id);
+            }
         };
         live.keys.sweep(keys_min, fold, |_, history| history.is_obsolete(&live.progress), prune);
         let Some((rebuild, checkpoint)) = rebuild.as_mut().zip(checkpoint.as_mut()) else { return };
@@ -228,8 +236,10 @@ impl Regions {
                 && is_missing(id)
                 && !live.keys.contains(id)
         };
-        let (fold, mut ended) =
-            (&mut Fold::new(&rebuild.progress, around.rules, conflicts, bases, *prunes), Vec::new());
+        let (fold, mut ended) = (
+            &mut Fold::new(&rebuild.progress, around.rules, conflicts, bases, *prunes, Target::Rebuild),
+            Vec::new(),
+        );
         rebuild.keys.sweep(keys_min, fold, has_ended, |id| ended.push((id.hash, id.db, Key::new(id.key))));
         for (hash, db, key) in ended {
             checkpoint.keys.remove_if_blank(KeyId { hash, db, key: key.as_bytes() });
@@ -402,8 +412,11 @@ impl Keyspace {
         self.with_regions(|regions, around| {
             regions.fold(around, sweep_keys);
             is_urgent = regions.finish_rebuild(now_ms);
+            let notes = std::mem::take(&mut regions.live.notes);
+            around.notes.extend(notes.iter_from(0).flat_map(from_bytes));
             regions.detach_laggards();
         });
+        self.limit_pending_results();
         self.install_next(if is_urgent == Some(true) { usize::MAX } else { SLICE_KEYS });
         self.adopt_from_regions();
         Ok(())

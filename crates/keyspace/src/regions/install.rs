@@ -136,9 +136,11 @@ impl Keyspace {
 
     /// Gives these keys the values that their histories have.
     pub(super) fn update_keys(&mut self, lagging: Vec<Lagging>) {
-        let has_replicas = self.journal().is_some_and(|journal| journal.deferred.is_none());
+        // The writes of other regions are not lost with this region's log.
+        let lost_writes = self.observers.journal.take_if(|journal| journal.deferred.is_some());
+        let has_replicas = self.journal().is_some();
         for (hash, db, key) in &lagging {
-            let Some(regions) = &mut self.observers.regions else { return };
+            let Some(regions) = &mut self.observers.regions else { break };
             let id = KeyId { hash: *hash, db: *db, key: key.as_bytes() };
             let (now_ms, rules) = (self.meta.time_ms, &self.settings.rules);
             let record = self.databases[id.db].table.get(id.hash, id.key);
@@ -170,6 +172,7 @@ impl Keyspace {
                 (value, _) => self.put_from_region(id, value),
             }
         }
+        self.observers.journal = lost_writes.or(self.observers.journal.take());
     }
 
     /// Changes a value in place, so that the history and the Redis replicas count the change and not the key. `is_exact`: the `effects`
@@ -186,7 +189,7 @@ impl Keyspace {
             stream.clear_group_changes();
         }
         let is_sequence = matches!(new.value, Value::List(_) | Value::String(_));
-        if let Some(journal) = self.journal().filter(|journal| journal.deferred.is_none()) {
+        if let Some(journal) = self.journal() {
             journal.keeps_values = true;
         }
         self.unrecorded(|keyspace| {
@@ -197,7 +200,7 @@ impl Keyspace {
                 keyspace.set_expiry(db, hash, key, new.expiry_ms);
             }
         });
-        if self.observers.journal.as_ref().is_none_or(|journal| journal.deferred.is_some()) {
+        if self.observers.journal.is_none() {
             return;
         }
         // Redis rounds floats and lays out a HyperLogLog in its own way, and LSET names a position that may have moved.

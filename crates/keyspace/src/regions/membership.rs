@@ -352,7 +352,8 @@ impl Keyspace {
         &mut self,
         changesets: impl Iterator<Item = Changeset>,
     ) -> Result<(), CommandError> {
-        let Regions { core, live, conflicts, .. } = self.observers.regions.as_deref_mut().ok_or(NO_GROUP)?;
+        let Regions { core, live, conflicts, follows_merge_rules, .. } =
+            self.observers.regions.as_deref_mut().ok_or(NO_GROUP)?;
         let Phase::Removed { next_void } = &mut core.phase else { return Err(NO_GROUP) };
         for changeset in changesets {
             if (changeset.region(), changeset.number()) != (core.me, *next_void) {
@@ -363,15 +364,18 @@ impl Keyspace {
             let origin = std::sync::Arc::new(Origin { region: core.me, ..Origin::default() });
             for (db, key, time_ms, bytes) in parse_body(&body).1.filter(|(db, ..)| *db != NOTE_DB) {
                 let loser = Effect { origin: origin.clone(), time_ms, bytes: SmallBytes::new(bytes) };
-                conflicts.add(Conflict {
-                    db,
-                    key: Key::new(key),
-                    reason: Reason::Void,
-                    loser,
-                    writes: 1,
-                    value: LostValue::None,
-                    winner: None,
-                });
+                conflicts.add(
+                    Conflict {
+                        db,
+                        key: Key::new(key),
+                        reason: Reason::Void,
+                        loser,
+                        writes: 1,
+                        value: LostValue::None,
+                        winner: None,
+                    },
+                    *follows_merge_rules,
+                );
             }
         }
         Ok(())

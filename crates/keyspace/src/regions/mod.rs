@@ -45,7 +45,7 @@ pub use copy::RegionCopy;
 pub use exchange::Exchange;
 pub use membership::{Change, NewRegion};
 pub use plan::{Inbox, Inboxes, Plan};
-pub use status::{ConflictReport, RegionReport, Write};
+pub use status::{ConflictReport, Position, RegionReport, Write};
 pub use void::VoidWrites;
 
 /// The name of the internal command. Its arguments are an encoded [`Request`], and the byte strings that the request describes.

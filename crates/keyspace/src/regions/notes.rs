@@ -17,7 +17,7 @@ fn executed(n: u64, OnceResult { user, hash, reply }: OnceResult) -> Executed {
 }
 
 impl Keyspace {
-    fn send_note(&mut self, note: impl FnOnce(&Self) -> Note) {
+    pub(super) fn send_note(&mut self, note: impl FnOnce(&Self) -> Note) {
         if self.regions().is_some_and(|regions| regions.follows_merge_rules && regions.exchanges()) {
             let note = note(self);
             self.observers.regions.iter_mut().for_each(|regions| regions.recorder.notes.push(note.clone()));
@@ -46,6 +46,24 @@ impl Keyspace {
         self.send_note(|_| Note::Request);
         // It may have followed its session from another region.
         self.running_element().into_iter().for_each(|(element, _)| element.is_forwardable = true);
+    }
+
+    /// Marks the start of the effects of a job with CALL or, with `None`, their end.
+    pub(crate) fn set_job_in_region(&mut self, job: Option<(usize, &[u8], u64)>) {
+        if self.regions().is_some_and(|regions| regions.follows_merge_rules) {
+            self.record_changes();
+            self.send_note(|_| Note::Job(job.map(|(db, key, number)| (db, key.into(), number))));
+        }
+    }
+
+    /// Ends the sessions whose results a rebuild cannot keep.
+    pub(super) fn limit_pending_results(&mut self) {
+        while let Some(regions) = &mut self.observers.regions
+            && let Some(token) = regions.rebuild.as_mut().and_then(|rebuild| rebuild.notes.drop_excess())
+        {
+            regions.core.forgotten_session = regions.core.forgotten_session.max(token);
+            self.meta.sessions.end(token);
+        }
     }
 
     /// Sends the result of a ONCE request with its effects, so that a new home of its keys knows it (R208).
@@ -99,7 +117,7 @@ impl Keyspace {
             Note::Capture { name, value } if name.starts_with(change_capture::PREFIX) => {
                 self.set_metadata(&name, value.as_deref());
             }
-            Note::Capture { .. } | Note::Request => {}
+            Note::Capture { .. } | Note::Request | Note::Job(_) | Note::Command(..) => {}
             Note::Session { token, owner, request } => {
                 if self.is_new_session(token) {
                     self.meta.sessions.begin(token, owner, now_ms);

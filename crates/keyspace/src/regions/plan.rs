@@ -11,7 +11,7 @@ use crate::state::regions::{Phase, Regions, Target};
 /// An exchange carries about this many bytes of changesets for each state. That bounds the pause of clients.
 const BYTES_MAX: usize = 256 << 10;
 /// A rebuild costs more for each byte. From cluster version 8 on, it gets this much beyond twice the new writes.
-const REBUILD_BYTES: usize = 48 << 10;
+const REBUILD_BYTES: usize = 12 << 10;
 /// The memory of an effect in a history, as a multiple of its size in a changeset.
 const EXPANSION: u64 = 4;
 

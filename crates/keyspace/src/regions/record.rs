@@ -5,16 +5,17 @@ use smallvec::SmallVec;
 
 use super::translate::Cause;
 use crate::command::invoke::context::WriteCtx;
-use crate::command::{Command, Flags, KeyFlags, KeySpec, Merge};
+use crate::command::{Change, Command, Flags, KeyFlags, KeySpec, Merge, Region};
 use crate::state::key::Key;
-use crate::state::keyspace::Keyspace;
+use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::regions::effect::Effect;
+use crate::state::regions::note::Note;
 use crate::state::regions::recorder::{Element, Touched};
 use crate::state::regions::run::Stored;
 use crate::state::regions::table::{Placement, Scope};
 
 /// A changeset closes early at this size, which bounds the pause in the regions that apply it.
-const OPEN_BYTES_MAX: usize = 32 << 10;
+const OPEN_BYTES_MAX: usize = 12 << 10;
 const OPEN_BYTES_MAX_BELOW_8: usize = 256 << 10;
 
 impl WriteCtx<'_> {
@@ -33,6 +34,9 @@ impl WriteCtx<'_> {
         let has_read = regions.follows_merge_rules.then_some(has_read);
         element.has_read |= command.effects.merge == Merge::Conditional && !command.keys.is_empty();
         let mut cause = Cause::new(&command.effects, db, self.args, random, has_read);
+        cause.is_move = regions.follows_merge_rules
+            && command.keys.len() == 2
+            && matches!(cause.translation, Region::Members | Region::Ranks);
         let returns_value = |spec: &KeySpec| {
             spec.flags.contains(KeyFlags::ACCESS) && !spec.flags.contains(KeyFlags::VARIABLE_FLAGS)
         };
@@ -41,6 +45,10 @@ impl WriteCtx<'_> {
         let result = call(self);
         if result.is_ok() {
             self.keyspace.touch_unchanged(&cause);
+            if command.effects.change == Change::ConfigureStream {
+                self.keyspace
+                    .send_note(|_| Note::Command(db, cause.args.iter().map(|arg| arg.to_vec()).collect()));
+            }
         }
         self.keyspace.record_effects(&mut cause);
         result
@@ -84,8 +92,8 @@ impl Keyspace {
             let recorder = &regions.recorder;
             !recorder.touched.is_empty() || !recorder.staged.is_empty() || !recorder.notes.is_empty()
         };
-        if self.regions().is_some_and(has_any) {
-            self.record_effects(&mut Cause::none());
+        if let Some(regions) = self.regions().filter(|regions| has_any(regions)) {
+            self.record_effects(&mut Cause::none(regions.follows_merge_rules));
         }
     }
 
@@ -126,6 +134,13 @@ impl Keyspace {
         for key in keys.iter().filter(|key| regions.placement.is_shared(key)) {
             let (db, hash) = (cause.db, self.settings.rules.hash(key));
             let record = self.databases[db].table.get(hash, key);
+            // A move does not delete a key that it has not found.
+            if cause.is_move
+                && (regions.recorder.touched.is_empty()
+                    || record.is_none_or(|record| is_past(record.expire_at_ms(), self.meta.time_ms)))
+            {
+                continue;
+            }
             let (expiry_ms, value) =
                 record.map(|record| (record.expire_at_ms(), record.value.clone())).unzip();
             regions.recorder.touched.push(Touched {
@@ -153,14 +168,14 @@ impl Keyspace {
             is_same
         });
         let record_of = |key: &Touched| self.databases[key.db].table.get(key.hash, key.key.as_bytes());
-        let moved = cause.moved_members(recorder.touched.iter().map(|key| (key, record_of(key))));
+        let moved = cause.moved_members(recorder.touched.iter().map(|key| (key, record_of(key))), rules);
         for key in recorder.touched.drain(..) {
             let mut effects = SmallVec::new();
             let is_shared = regions.placement.is_shared(key.key.as_bytes());
             cause.translate(
                 &key,
                 record_of(&key),
-                (time_ms, is_shared),
+                (time_ms, is_shared, || self.events.cdc.capture_at(key.db, key.key.as_bytes()).is_some()),
                 &moved,
                 rules,
                 &mut recorder.scratch,

@@ -7,7 +7,7 @@ use crate::state::keyspace::Keyspace;
 use crate::state::regions::changeset::number_in;
 use crate::state::regions::conflicts::{LostValue, Reason};
 use crate::state::regions::effect::Effect;
-use crate::state::regions::progress::Presence;
+use crate::state::regions::progress::{Peer, Presence};
 use crate::state::regions::table::{RegionId, RegionSet};
 use crate::state::regions::{Link, LinkState, Phase, Regions};
 
@@ -34,6 +34,15 @@ pub struct RegionReport {
     pub link: Link,
     /// How many of its writes have lost.
     pub conflicts: u64,
+}
+
+/// How much a region has of the changesets of one region.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Position {
+    /// The number and the checksum of the last changeset or part that the live state has.
+    pub received: (u64, u64),
+    /// The number and the closing time of the last whole changeset, which may be in a rebuild.
+    pub closed: (u64, u64),
 }
 
 /// One side of a conflict.
@@ -87,9 +96,46 @@ impl Regions {
         (self.core.group, self.core.me)
     }
 
-    /// [`Self::received_of`] each member.
-    pub fn positions(&self) -> impl Iterator<Item = (RegionId, (u64, u64))> {
-        self.live.progress.table.members.iter().map(|member| (member.id, self.received_of(member.id)))
+    /// What the live state and the rebuild have of a region.
+    fn peers_of(&self, region: RegionId) -> impl Iterator<Item = &Peer> {
+        let rebuild = self.rebuild.iter().filter(move |_| !self.live.progress.is(region, Presence::Gone));
+        rebuild.chain([&self.live]).filter_map(move |state| state.progress.peers.get(&region))
+    }
+
+    /// The position of each region that is or was a member.
+    pub fn positions(&self) -> impl Iterator<Item = (RegionId, Position)> {
+        self.live.progress.peers.iter().map(|(region, peer)| {
+            let closed = self.peers_of(*region).map(|peer| (peer.last.number, peer.last.closed_ms)).max();
+            (*region, Position { received: peer.received, closed: closed.unwrap_or_default() })
+        })
+    }
+
+    /// Whether a position is known to belong to another history of a region than the one that this region has (R206).
+    #[must_use]
+    pub fn has_other_history(&self, region: RegionId, position: Position) -> bool {
+        self.peers_of(region).any(|peer| peer.contradicts(position.closed))
+    }
+
+    /// The number of conflicts so far, and how many of them have left the list.
+    #[must_use]
+    pub fn conflict_totals(&self) -> (u64, u64) {
+        let count = self.conflicts.totals.count;
+        (count, count - self.conflicts.list.len() as u64)
+    }
+
+    /// The members that the leader asks before it evicts a shared key.
+    pub fn asked_members(&self) -> impl Iterator<Item = RegionId> {
+        let members = self.live.progress.table.members.iter().map(|member| member.id);
+        members
+            .filter(|region| *region != self.core.me && self.applied_of(*region) > 0 && !self.is_cut(*region))
+    }
+
+    /// Whether the leader cannot ask a member.
+    fn is_cut(&self, region: RegionId) -> bool {
+        let state = self.core.links.get(&region).map(|link| link.state);
+        matches!(state, Some(LinkState::Down | LinkState::Relayed | LinkState::Diverged))
+            && self.is_member(region)
+            && self.applied_of(region) > 0
     }
 
     /// The regions, in the order in which they have joined.
@@ -220,12 +266,7 @@ impl Regions {
     /// Whether the leader cannot ask some member, or has not merged its writes.
     #[must_use]
     pub fn is_partitioned(&self) -> bool {
-        let is_cut = |(region, link): (&RegionId, &Link)| {
-            matches!(link.state, LinkState::Down | LinkState::Relayed | LinkState::Diverged)
-                && self.is_member(*region)
-                && self.applied_of(*region) > 0
-        };
-        (self.checkpoint.is_some() || self.core.links.iter().any(is_cut))
+        (self.checkpoint.is_some() || self.core.links.keys().any(|region| self.is_cut(*region)))
             && !is_injected(Bug::EvictsWithoutAsking)
     }
 
@@ -238,6 +279,12 @@ impl Regions {
         peers.iter().any(|(region, peer)| {
             self.is_member(*region) && peer.last.number > 0 && peer.last.closed_ms + LAG_MS < own_ms
         })
+    }
+
+    /// The name of a region that is or was a member.
+    #[must_use]
+    pub fn name_of(&self, region: RegionId) -> String {
+        self.live.progress.peers.get(&region).map(|peer| peer.name.clone()).unwrap_or_default()
     }
 
     /// Whether the table has a region.
@@ -324,13 +371,7 @@ impl Keyspace {
             |(id, conflict)| {
                 let key = conflict.key.as_bytes();
                 let write = |effect: &Effect| Write {
-                    region: regions
-                        .live
-                        .progress
-                        .peers
-                        .get(&effect.region())
-                        .map(|peer| peer.name.clone())
-                        .unwrap_or_default(),
+                    region: regions.name_of(effect.region()),
                     time_ms: effect.time_ms,
                     command: effect.command_line(key, &self.settings.rules),
                 };

@@ -19,7 +19,7 @@ use crate::command::{Change, Effects, Merge, Region, Repeat, score_options};
 use crate::psync::translate::removed_range;
 use crate::state::contents::put_whole;
 use crate::state::keyspace::is_past;
-use crate::state::regions::effect::{CONDITIONAL, Op, encode};
+use crate::state::regions::effect::{CONDITIONAL, NOT_REPLAYED, Op, encode};
 use crate::state::regions::lists;
 use crate::state::regions::recorder::Touched;
 use crate::state::table::Record;
@@ -27,6 +27,9 @@ use crate::state::table::Record;
 fn is(word: &[u8], name: &str) -> bool {
     word.eq_ignore_ascii_case(name.as_bytes())
 }
+
+/// Most whole values fit in this much.
+const WHOLE_BYTES: usize = 256;
 
 /// The options with which a write depends on the old value.
 const CONDITIONS: [&[u8]; 12] =
@@ -114,6 +117,8 @@ pub(super) struct Cause<'a> {
     pub(super) translation: Region,
     /// See [`CONDITIONAL`].
     pub(super) is_conditional: bool,
+    /// It moves members from its first key to its second one. From cluster version 8 on.
+    pub(super) is_move: bool,
     follows_merge_rules: bool,
     pub(super) db: usize,
     pub(super) args: &'a [&'a [u8]],
@@ -128,6 +133,8 @@ struct KeyEffects<'a> {
     /// The key's expiry time after the command.
     expiry_ms: u64,
     is_conditional: bool,
+    /// See [`NOT_REPLAYED`].
+    is_replayed: bool,
     /// The operation that writes a member, if that is not the usual one.
     member_op: Option<Op>,
 }
@@ -149,6 +156,7 @@ impl<'a> Cause<'a> {
             effects,
             translation,
             is_conditional,
+            is_move: false,
             follows_merge_rules: has_read.is_some(),
             db,
             args,
@@ -162,8 +170,8 @@ impl<'a> Cause<'a> {
     }
 
     /// The cause of changes outside of commands.
-    pub(super) fn none() -> Self {
-        Self::new(&Effects::VALUE, 0, &[], Random::new(0), None)
+    pub(super) fn none(follows_merge_rules: bool) -> Self {
+        Self { follows_merge_rules, ..Self::new(&Effects::VALUE, 0, &[], Random::new(0), None) }
     }
 
     /// The keys that the command writes whatever they hold.
@@ -173,15 +181,25 @@ impl<'a> Cause<'a> {
             Region::Writes(..) | Region::Bits | Region::Verbatim(Op::PfAdd) => &self.args[1..2],
             Region::List if self.is_cap() => &self.args[1..2],
             Region::Delete => &self.args[1..],
+            _ if self.is_move => &self.args[1..3],
             _ => &[],
         }
     }
 
-    /// The members that a command of [`Region::Ranks`] has taken from any of its keys.
+    /// The members that a command of [`Region::Ranks`], or a move of named members, has taken from any of its keys.
     pub(super) fn moved_members<'k>(
         &self,
         keys: impl Iterator<Item = (&'k Touched, Option<&'k Record>)>,
+        rules: &EncodingRules,
     ) -> Vec<Vec<u8>> {
+        if self.translation == Region::Members && self.is_move {
+            let has = |value: Option<&Value>, name| value.is_some_and(|value| value.has_member(rules, name));
+            let taken = keys.flat_map(|(key, new)| {
+                let (old, new) = (key.value.as_ref(), new.map(|record| &record.value));
+                self.args.iter().copied().filter(move |name| has(old, *name) && !has(new, *name))
+            });
+            return taken.map(<[u8]>::to_vec).collect();
+        }
         if self.translation != Region::Ranks {
             return Vec::new();
         }
@@ -193,12 +211,30 @@ impl<'a> Cause<'a> {
         ranges.map(<[u8]>::to_vec).collect()
     }
 
+    /// Whether the lost-writes file repeats the change of a key. No token of a removed region is valid, the target captures changes
+    /// itself, and a note has the command that configures a stream.
+    fn is_replayed(
+        &self,
+        key: &Touched,
+        new: Option<&Value>,
+        is_capture_target: impl FnOnce() -> bool,
+    ) -> bool {
+        match new.or(key.value.as_ref()).filter(|_| self.follows_merge_rules) {
+            Some(Value::Lock(_)) => false,
+            Some(Value::Stream(_)) if self.effects.change == Change::ConfigureStream => false,
+            Some(Value::Stream(_)) if self.translation == Region::Other && !key.is_replaced => {
+                self.effects.lost == Repeat::Stream || !is_capture_target()
+            }
+            _ => true,
+        }
+    }
+
     /// Appends the effects of the command on a key, which now has the record `new`.
     pub(super) fn translate(
         &mut self,
         key: &Touched,
         new: Option<&Record>,
-        (time_ms, is_shared): (u64, bool),
+        (time_ms, is_shared, is_capture_target): (u64, bool, impl FnOnce() -> bool),
         moved: &[Vec<u8>],
         rules: &EncodingRules,
         scratch: &mut Vec<u8>,
@@ -210,7 +246,8 @@ impl<'a> Cause<'a> {
         // A deletion that has found nothing has taken nothing.
         let is_conditional = self.is_conditional && is_shared && (new.is_some() || old_expiry_ms.is_some());
         let member_op = if let Region::Extreme(op) = self.translation { Some(op) } else { None };
-        let out = &mut KeyEffects { list, scratch, rules, expiry_ms, is_conditional, member_op };
+        let is_replayed = self.is_replayed(key, new.map(|record| &record.value), is_capture_target);
+        let out = &mut KeyEffects { list, scratch, rules, expiry_ms, is_conditional, is_replayed, member_op };
         let (old, new, args) = (
             key.value.as_ref().filter(|_| old_expiry_ms.is_some()),
             new.map(|record| &record.value),
@@ -261,11 +298,14 @@ impl<'a> Cause<'a> {
             }
             (Region::Counter, old, Some(new)) => out.counter(args, old, new),
             (Region::Expiry, _, Some(_)) => {
-                out.put(Op::Ttl, &[]);
+                out.ttl(old_expiry_ms.filter(|_| self.follows_merge_rules));
                 return;
             }
             (Region::Other, Some(Value::Queue(old)), Some(Value::Queue(new))) if !key.is_replaced => {
-                out.put(Op::Queue, &[&new.delta_from(old)])
+                match self.follows_merge_rules {
+                    true => out.put(Op::Queue, &[&new.delta_from(old), &old.delta_from(new)]),
+                    false => out.put(Op::Queue, &[&new.delta_from(old)]),
+                }
             }
             (Region::Other, Some(Value::Stream(old)), Some(Value::Stream(new))) if !key.is_replaced => {
                 out.stream(self, old, new)
@@ -275,9 +315,15 @@ impl<'a> Cause<'a> {
             }
             _ => false,
         };
+        if let Some(new) = new.filter(|_| self.is_move && is_shared) {
+            // The destination of a move may already have the member (R165).
+            let unchanged =
+                moved.iter().filter(|name| state_of(old, name, rules) == state_of(Some(new), name, rules));
+            unchanged.for_each(|name| _ = out.member(new, name));
+        }
         if !is_described {
             out.list.clear();
-            let mut whole = Vec::new();
+            let mut whole = Vec::with_capacity(WHOLE_BYTES);
             match new {
                 Some(value) => put_whole(&mut whole, value),
                 None => {
@@ -289,7 +335,7 @@ impl<'a> Cause<'a> {
             }
             out.put(Op::Put, &[&whole]);
         } else if new.is_some() && old_expiry_ms.is_some_and(|old| old != out.expiry_ms) {
-            out.put(Op::Ttl, &[]);
+            out.ttl(old_expiry_ms.filter(|_| self.follows_merge_rules));
         }
     }
 
@@ -313,7 +359,7 @@ impl<'a> Cause<'a> {
                 let index = parse_i64(args[2]).unwrap_or(0).rem_euclid(new.len().max(1) as i64);
                 let len = if is_shared && lists::is_distinct(old, index as usize) { old.len() } else { 0 };
                 let (replaced, index, len) = (old.get(index as usize), text(index), text(len));
-                match replaced.filter(|_| is_shared) {
+                match replaced.filter(|_| self.follows_merge_rules) {
                     Some(replaced) => {
                         out.put(Op::LReplace, &[index.as_bytes(), args[3], replaced, len.as_bytes()])
                     }
@@ -386,9 +432,15 @@ fn member_ops(value: &Value) -> Option<[Op; 2]> {
 /// Each method returns false if it cannot describe the change.
 impl KeyEffects<'_> {
     fn put(&mut self, op: Op, args: &[&[u8]]) -> bool {
-        let code = op as u8 | if self.is_conditional { CONDITIONAL } else { 0 };
+        let code = op as u8
+            | if self.is_conditional { CONDITIONAL } else { 0 }
+            | if self.is_replayed { 0 } else { NOT_REPLAYED };
         self.list.push(encode(self.scratch, code, self.expiry_ms, args));
         true
+    }
+
+    fn ttl(&mut self, old_ms: Option<u64>) {
+        self.put(Op::Ttl, old_ms.map(text).as_ref().map(SmallBytes::as_bytes).as_slice());
     }
 
     /// Writes a member as it is now.

@@ -178,6 +178,11 @@ impl CaptureBuffer {
         }
     }
 
+    /// The capture that writes into this key.
+    pub(crate) fn capture_at(&self, db: usize, key: &[u8]) -> Option<&Capture> {
+        self.captures.iter().find(|capture| capture.is_at(db, key))
+    }
+
     /// Called before a key loses this value.
     #[inline]
     pub(super) fn value_removed(&mut self, db: usize, key: &[u8], value: &Value) {
@@ -279,7 +284,7 @@ impl Keyspace {
 
     /// The capture that writes into this key.
     pub(crate) fn capture_at(&self, db: usize, key: &[u8]) -> Option<&Capture> {
-        self.events.cdc.captures.iter().find(|capture| capture.is_at(db, key))
+        self.events.cdc.capture_at(db, key)
     }
 
     /// Moves captures along with their target keys on SWAPDB.

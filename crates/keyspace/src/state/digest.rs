@@ -5,7 +5,7 @@ use quorate_inject::{Bug, is_injected};
 use xxhash_rust::xxh3::{Xxh3, xxh3_128};
 
 use super::database::Database;
-use super::regions::snapshot::Writer;
+use super::regions::snapshot::{Writer, Written};
 use super::snapshot_scan::SnapshotScan;
 use crate::state::contents::{Contents, Sink};
 use crate::state::keyspace::{Keyspace, Meta};
@@ -22,6 +22,7 @@ pub(crate) struct ContentDigest {
     sum: Sum,
     /// The region state that is not hashed yet. It goes first, as one large record.
     regions: Option<Writer>,
+    written_histories: Written,
 }
 
 /// The sum of the hashes of all records, which is independent of their order.
@@ -88,6 +89,7 @@ impl ContentDigest {
             contents: Contents::new(scan),
             sum,
             regions: keyspace.observers.regions.as_deref().map(Writer::new),
+            written_histories: Vec::new(),
         }
     }
 
@@ -104,7 +106,8 @@ impl ContentDigest {
 
     /// Hashes about `budget_bytes` more. Returns true at the end.
     fn slice(&mut self, databases: &[Database], budget_bytes: usize) -> bool {
-        let Some(bytes) = self.regions.as_mut().map(Writer::slice) else {
+        let Some(bytes) = self.regions.as_mut().map(|writer| writer.slice(&mut self.written_histories))
+        else {
             return self.contents.slice(databases, budget_bytes, &mut self.sum);
         };
         self.sum.chunk(&bytes);
@@ -130,6 +133,7 @@ impl Keyspace {
         let done = digest.slice(&self.databases, budget_bytes);
         let total = digest.sum.total;
         let tables = digest.contents.scan.take_finished();
+        self.observers.garbage.push_histories(std::mem::take(&mut digest.written_histories));
         self.free_tables_lazily(tables);
         if done {
             self.observers.digest = None;

@@ -366,7 +366,9 @@ impl Keyspace {
     #[must_use]
     pub fn asks_before_evicting(&self) -> bool {
         self.policy().tracks_access()
-            && self.regions().is_some_and(|regions| regions.exchanges() && !regions.is_partitioned())
+            && self
+                .regions()
+                .is_some_and(|regions| regions.exchanges() && regions.asked_members().next().is_some())
             && !is_injected(Bug::EvictsWithoutAsking)
     }
 

@@ -14,7 +14,8 @@ use quorate_memory::{Count, Reclaimer, unshared_size};
 
 use super::keyspace::Keyspace;
 use super::regions::MergeState;
-use super::regions::history::{Bucket, HISTORY_BYTES, KeyHistory};
+use super::regions::history::{Bucket, HISTORY_BYTES};
+use super::regions::marks::MemberMarks;
 use super::retention::measure::{TableSize, at_least_estimate, record_bytes};
 use super::table::Table;
 
@@ -94,11 +95,13 @@ impl FreeQueue {
                 let bucket = buckets.pop().flatten().and_then(Arc::into_inner).unwrap_or_default();
                 // A history that another state shares was counted too, and releasing it takes time.
                 for history in bucket.into_iter().map(|(_, history)| Arc::into_inner(history)) {
-                    freed += Count {
-                        bytes: history.as_ref().map_or(HISTORY_BYTES, KeyHistory::metadata_bytes),
-                        work: 1,
+                    let Some(mut history) = history else {
+                        freed += Count { bytes: HISTORY_BYTES, work: 1 };
+                        continue;
                     };
-                    freed += self.nodes.push(history.and_then(|history| history.base).map(|base| base.value));
+                    freed += self.nodes.push(history.marks.as_mut().and_then(|marks| marks.members.take()));
+                    freed += Count { bytes: history.metadata_bytes(), work: 1 };
+                    freed += self.nodes.push(history.base.map(|base| base.value));
                 }
             }
         }
@@ -172,6 +175,21 @@ impl LazyFree {
             return;
         }
         self.push(Garbage::Table(table), bytes);
+    }
+
+    #[inline(never)]
+    pub(super) fn push_marks(&mut self, marks: MemberMarks) {
+        let bytes = marks.bytes();
+        self.queue.nodes.push(marks);
+        self.set_bytes(self.bytes + bytes);
+    }
+
+    /// Takes the large histories that a snapshot or a digest has written.
+    pub(super) fn push_histories(&mut self, buckets: Vec<Option<Arc<Bucket>>>) {
+        if !buckets.is_empty() {
+            self.has_uncounted = true;
+            self.push(Garbage::Histories(buckets), 0);
+        }
     }
 
     pub(super) fn push_expiries(&mut self, expiries: BTreeSet<(u64, u64)>) {

@@ -12,7 +12,7 @@ pub(crate) const REPLY_BYTES_MAX: usize = 64 << 10;
 const IDLE_MS: u64 = 3600 * 1000;
 /// The byte limit for all sessions together, enough for about 1,800 clients with full windows. Above it, the user with the most bytes loses
 /// its least recently used session.
-const BYTES_MAX: usize = 64 << 20;
+pub(crate) const BYTES_MAX: usize = 64 << 20;
 /// The approximate overhead of one record.
 const RECORD_BYTES: usize = 128;
 

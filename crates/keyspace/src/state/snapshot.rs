@@ -110,6 +110,7 @@ pub(crate) struct Snapshot {
     blocked: VecDeque<(u64, Arc<BlockedClient>)>,
     next_blocked: u64,
     regions: Option<regions::snapshot::Writer>,
+    written_histories: regions::snapshot::Written,
     checksum: Xxh3,
     records: u64,
 }
@@ -144,6 +145,7 @@ impl Snapshot {
             blocked,
             next_blocked: next_waiter,
             regions: keyspace.observers.regions.as_deref().map(regions::snapshot::Writer::new),
+            written_histories: Vec::new(),
             checksum: Xxh3::new(),
             records: 0,
         }
@@ -183,7 +185,7 @@ impl Snapshot {
             put_blocked_clients(self.next_blocked, &mut self.blocked, out);
             return true;
         }
-        if let Some(bytes) = self.regions.as_mut().map(regions::snapshot::Writer::slice) {
+        if let Some(bytes) = self.regions.as_mut().map(|writer| writer.slice(&mut self.written_histories)) {
             bytes.chunks(REGIONS_FRAME_BYTES).for_each(|body| put_frame(out, frame::REGIONS, body));
             self.regions.take_if(|_| bytes.is_empty());
             return true;
@@ -211,6 +213,7 @@ impl Keyspace {
         let Some(snapshot) = &mut self.observers.snapshot else { return true };
         let done = snapshot.slice(&self.databases, out, budget_bytes);
         let tables = snapshot.contents.scan.take_finished();
+        self.observers.garbage.push_histories(std::mem::take(&mut snapshot.written_histories));
         self.free_tables_lazily(tables);
         if done {
             self.observers.snapshot = None;

@@ -31,6 +31,8 @@ pub(crate) struct Group {
     pub(crate) regions: Vec<Region>,
     pub(crate) now_ms: u64,
     pub(crate) history_bytes_max: u64,
+    /// A small inbox makes a rebuild take many exchanges.
+    pub(crate) inbox_len_max: usize,
     level: u16,
     cut: BTreeSet<(usize, usize)>,
 }
@@ -53,6 +55,7 @@ impl Group {
             regions: Vec::new(),
             now_ms: START_MS,
             history_bytes_max: 1 << 30,
+            inbox_len_max: usize::MAX,
             level,
             cut: BTreeSet::new(),
         };
@@ -165,6 +168,10 @@ impl Group {
         self.cut.extend([(a, b), (b, a)]);
     }
 
+    pub(crate) fn cut_one_way(&mut self, from: usize, to: usize) {
+        self.cut.insert((to, from));
+    }
+
     pub(crate) fn isolate(&mut self, a: usize) {
         (0..self.regions.len()).filter(|b| *b != a).for_each(|b| self.cut(a, b));
     }
@@ -186,7 +193,8 @@ impl Group {
                     .filter(|it| u16::from_le_bytes([it.bytes()[0], it.bytes()[1]]) <= region.leader.level)
                     .cloned()
             };
-            let changesets: std::collections::VecDeque<_> = (first..).map_while(find).collect();
+            let changesets: std::collections::VecDeque<_> =
+                (first..).map_while(find).take(self.inbox_len_max).collect();
             let is_reached = |s: &usize| {
                 self.regions[*s].leader.keyspace.regions().is_some_and(|other| other.me() == place.1)
             };

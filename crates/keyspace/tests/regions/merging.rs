@@ -234,3 +234,124 @@ fn a_write_that_follows_the_reply_of_another_is_conditional() {
     let group = &mut concurrently("RPUSH l a b", feed, feed);
     assert_eq!((group.merged("LRANGE l 0 -1"), group.conflicts(EAST)), (r#"["x", "x"]"#.into(), Vec::new()));
 }
+
+/// East has written `KEYS` new fields of a hash in a long partition.
+fn with_large_hash() -> Group {
+    let mut group = Group::new(2);
+    group.run(EAST, "HSET h ann 1 bob 1");
+    group.settle();
+    detach(&mut group, WEST);
+    run_many(&mut group, EAST, (0..KEYS).map(|n| format!("HSET h f{n} 1")));
+    group.pass(1000, 100);
+    group
+}
+
+/// Merges, with a restart after each exchange. Returns the memory of east's histories after each.
+fn merge_with_restarts(group: &mut Group) -> Vec<usize> {
+    group.heal();
+    let sizes = std::iter::repeat_with(|| {
+        group.pass(100, 100);
+        group.restart(EAST);
+        group.regions[EAST].state().retained_bytes()
+    });
+    let sizes = Vec::from_iter(sizes.take_while(|bytes| *bytes > 0).take(300));
+    assert!(sizes.len() < 300);
+    sizes
+}
+
+#[test]
+pub(crate) fn a_losing_removal_from_a_large_collection_is_listed() {
+    let mut group = with_large_hash();
+    group.run(EAST, "HSET h ann 2; HDEL h ann bob; HDEL h bob");
+    group.pass(15_000, 500);
+    group.run(WEST, "HSET h ann 3 bob 3");
+    merge_with_restarts(&mut group);
+    assert_eq!(group.merged("HMGET h ann bob"), r#"["3", "3"]"#);
+    for r in [EAST, WEST] {
+        assert_eq!(group.conflicts(r), ["overwritten east: HDEL h ann", "overwritten east: HDEL h bob"]);
+    }
+}
+
+#[test]
+fn the_marks_of_a_collection_go_in_slices_and_do_not_grow_with_short_lived_members() {
+    let sizes = merge_with_restarts(&mut with_large_hash());
+    let most = *sizes.iter().max().unwrap();
+    assert!(sizes[sizes.len() - 1] < most / 2, "{sizes:?}");
+    let mut group = with_large_hash();
+    for round in 0..30 {
+        run_many(&mut group, EAST, (0..500).map(|n| format!("HSET h {round}:{n} 1")));
+        run_many(&mut group, EAST, (0..500).map(|n| format!("HDEL h {round}:{n}")));
+        group.pass(500, 100);
+    }
+    let sizes = merge_with_restarts(&mut group);
+    assert!(sizes.iter().all(|bytes| *bytes < most * 3 / 2), "{most}: {sizes:?}");
+}
+
+#[test]
+fn the_deletion_of_a_large_collection_lists_the_members_that_it_has_not_seen() {
+    for (r, count) in [(EAST, 1), (WEST, KEYS)] {
+        let mut group = with_large_hash();
+        group.run(WEST, "HSET h eve 1");
+        group.run(r, "DEL h");
+        assert_eq!((group.merged("EXISTS h"), group.conflicts(EAST).len()), ("0".into(), count));
+    }
+}
+
+/// West does not get east's writes, but east hears from west.
+#[test]
+pub(crate) fn a_write_is_listed_however_late_it_loses() {
+    for (writes, delay_ms) in [(1, 500), (3, 500), (9, 500), (1, 5000)] {
+        let mut group = Group::new(2);
+        group.cut_one_way(EAST, WEST);
+        for n in 1..=writes {
+            group.run(EAST, &format!("SET k {n}"));
+            group.pass(100, 100);
+        }
+        group.pass(delay_ms, 100);
+        group.restart(EAST);
+        group.run(WEST, "SET k west");
+        assert_eq!(group.merged("GET k"), "\"west\"");
+        for r in [EAST, WEST] {
+            assert_eq!(group.conflicts(r), [format!("overwritten east: SET k {writes}")]);
+        }
+    }
+}
+
+#[test]
+fn a_higher_score_keeps_a_concurrent_ttl() {
+    for (east, expiry) in
+        [("ZPERSIST z MEMBERS 1 a", -1), ("ZEXPIREAT z 4100000000 MEMBERS 1 a", 4_100_000_000_i64)]
+    {
+        let mut group = concurrently("ZADD z 1 a; ZEXPIREAT z 4000000000 MEMBERS 1 a", east, "ZADD z GT 5 a");
+        assert_eq!(group.merged("ZEXPIRETIME z MEMBERS 1 a"), format!("[{expiry}]"));
+    }
+}
+
+#[test]
+fn only_writes_that_lose_something_are_listed() {
+    let cases = [
+        ("SADD a m; SADD b m", "SMOVE a b m", "SMOVE b a m", true),
+        ("ZADD a 1 m; ZADD b 1 m", "ZREM b m", "ZMOVEMEMBER a b MEMBERS 1 m", true),
+        ("SADD a x; SADD b m", "SREM b m", "SMOVE a b m; SMOVE a c m; SMOVE c b m", false),
+        ("ZADD a 1 m; ZADD b 500 m", "ZUNIONSTORE a 2 a b", "ZINCRBY a 1 m; ZPOPMAX a", true),
+        ("HSET a m 1; HSET b m 500", "RENAME b a", "HINCRBY a m 1; HDEL a m", true),
+        (
+            "HSET a m 1",
+            "EXPIRE a 900; HEXPIRE a 800 FIELDS 1 m",
+            "EXPIRE a 900; HEXPIRE a 800 FIELDS 1 m",
+            false,
+        ),
+        ("SET a 1", "EXPIRE a 10", "EXPIRE a 900", true),
+        ("SET a 1", "EXPIRE a 900", "EXPIRE a 10", true),
+    ];
+    for (before, east, west, is_listed) in cases {
+        let group = &mut concurrently(before, east, west);
+        group.merged("DBSIZE");
+        assert_eq!(
+            !group.conflicts(EAST).is_empty(),
+            is_listed,
+            "{east}, {west}: {:?}",
+            group.conflicts(EAST)
+        );
+    }
+}

@@ -220,7 +220,18 @@ fn with_both_changes(before: &Items, east: &Items, west: &Items) -> Items {
         let of = item.rsplit_once(' ').map(|(of, _)| of.replace("TTL of ", ""));
         !item.contains("TTL of ") || of.is_some_and(|member| all.contains_key(&member))
     };
-    all.clone().into_iter().filter(|(item, _)| has_member(item)).collect()
+    let mut all = Items::from_iter(all.clone().into_iter().filter(|(item, _)| has_member(item)));
+    // A key that one write has emptied keeps the TTL that the other one saw (R167).
+    for (emptied, other) in [(east, west), (west, east)] {
+        for item in other.keys().filter(|item| !item.contains("TTL of ")) {
+            let Some((key, _)) = item.split_once("TTL ") else { continue };
+            let has_key = |items: &Items| items.keys().any(|item| item.starts_with(key));
+            if !has_key(emptied) && has_key(&all) {
+                all.insert(item.clone(), 1);
+            }
+        }
+    }
+    all
 }
 
 /// One entry with a line for each pair.
@@ -254,6 +265,13 @@ fn setup(create: &str, keys: &[&str]) -> Vec<Line> {
     lines.map(|line| line.split(' ').map(Into::into).collect()).collect()
 }
 
+/// The states before a pair: both keys exist, only the second one does, or both have TTLs.
+fn starts(create: &str) -> [Vec<Line>; 3] {
+    let with_ttls =
+        format!("{create};EXPIRE KEY 50000;SEXPIRE KEY 50000 MEMBERS 1 a;ZEXPIRE KEY 50000 MEMBERS 1 a");
+    [setup(create, &KEYS), setup(create, &KEYS[1..]), setup(&with_ttls, &KEYS)]
+}
+
 /// A server that has run these lines for one pair, with its last reply.
 fn server_after(lines: &[&Line]) -> (Replica, String) {
     let mut server = Replica::new(0);
@@ -266,9 +284,7 @@ fn forms(command: &'static Command, create: &str, most: usize) -> Vec<Line> {
     let payload = read(&server_after(&Vec::from_iter(&setup(create, &["KEY"]))).0, 0, "DUMP KEY:0");
     let mut generator =
         Generator { random: Random::new(most as u64), payload: payload.as_bytes().unwrap().to_vec() };
-    let with_ttls =
-        format!("{create};EXPIRE KEY 50000;SEXPIRE KEY 50000 MEMBERS 1 a;ZEXPIRE KEY 50000 MEMBERS 1 a");
-    let starts = [setup(create, &KEYS), setup(create, &KEYS[1..]), setup(&with_ttls, &KEYS)];
+    let starts = starts(create);
     let of_key = |server: &Replica| {
         let (items, order) = contents(server, 0);
         let last_id = Some(order).filter(|_| command.group == Family::Stream);
@@ -371,7 +387,7 @@ fn check_type(families: &[Family], create: &str) {
         }
     }
     let pairs = Vec::from_iter(lines.iter().flat_map(|east| lines.iter().map(move |west| [east, west])));
-    let starts = [setup(create, &KEYS), setup(create, &KEYS[1..])];
+    let starts = starts(create);
     let losses = Vec::from_iter(
         starts.iter().flat_map(|start| pairs.chunks(2000).flat_map(|some| unlisted_losses(start, some))),
     );
@@ -379,7 +395,7 @@ fn check_type(families: &[Family], create: &str) {
         losses.is_empty(),
         "{} of {} pairs:\n{}",
         losses.len(),
-        2 * pairs.len(),
+        starts.len() * pairs.len(),
         losses[..losses.len().min(30)].join("\n")
     );
 }

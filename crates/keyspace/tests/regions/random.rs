@@ -90,6 +90,43 @@ pub(crate) fn keys_hold_what_one_server_holds_after_all_writes_in_timestamp_orde
     }
 }
 
+/// Rebuilds drop the keys that have ended. Here they are slow, and regions return one at a time.
+#[test]
+fn short_lived_keys_converge_through_slow_rebuilds() {
+    let writes = [
+        "SET nKEY 5 PX 300",
+        "SET nKEY 7 EX 9",
+        "INCR nKEY",
+        "PEXPIRE nKEY 2000",
+        "DEL nKEY",
+        "RPUSH lKEY a",
+        "DEL lKEY",
+        "RPUSH lKEY b c; LTRIM lKEY 0 1; LPOP lKEY 2",
+        "HINCRBY hKEY a 1",
+        "HSET hKEY b 1; HDEL hKEY b",
+        "HDEL hKEY a",
+    ];
+    for seed in seeds(4) {
+        let (_seed, mut random, mut group) = (Seed(seed), Random::new(seed), Group::new(3));
+        (group.history_bytes_max, group.inbox_len_max) =
+            ([1, 2000][seed as usize % 2], 3 + seed as usize % 4);
+        for isolated in [&[0, 1][..], &[2], &[random.below(3) as usize], &[]] {
+            group.heal();
+            isolated.iter().for_each(|r| group.isolate(*r));
+            for _ in 0..20 + random.below(60) {
+                for r in [0, 1, 2].repeat(2) {
+                    let lines = writes[random.below(writes.len() as u64) as usize];
+                    group.run(r, &lines.replace("KEY", &random.below(60).to_string()));
+                }
+                group.pass(500, 500);
+            }
+            group.restart(random.below(3) as usize);
+        }
+        group.pass(20_000, 500);
+        group.merged("DBSIZE");
+    }
+}
+
 /// An entry with a command of any family, alone or in a transaction.
 fn any_command(lines: &mut Lines) -> (BatchBuilder, String) {
     let is_data = |line: &Vec<Vec<u8>>| {

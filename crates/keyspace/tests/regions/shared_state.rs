@@ -140,10 +140,7 @@ fn the_lost_writes_file_repeats_the_void_writes() {
             assert!(!reply.contains("-ERR"), "{lines}: {reply}");
         }
         let (expected, lines) = (contents(&group.regions[EAST].leader), take_over_from_east(&mut group));
-        assert!(
-            !is_once || lines.len() == writes.len() + 1,
-            "one line for each request, and one for the key with EXPIRE"
-        );
+        assert!(!is_once || lines.len() == writes.len(), "one line for each request");
         replay(&mut group, &lines);
         assert_same(&expected, &contents(&group.regions[WEST].leader), "east and the replay");
     }
@@ -188,4 +185,119 @@ fn the_replay_skips_a_retried_request_and_adds_the_void_jobs() {
     );
     let jobs = group.run(WEST, "QPOP home:q 9000 COUNT 9; QPOP home:other 9000");
     assert_eq!(["old", "new", "first"].map(|text| jobs.matches(text).count()), [1; 3], "{jobs}");
+}
+
+/// Runs `before` for both regions, `void` in east while it is cut off, and `newer` in west after its takeover. Then it replays the file.
+/// An underscore stands for a space within an argument, and TOKEN for the number with which the last reply has begun.
+fn replayed(before: &[&str], void: &[&str], newer: &[&str]) -> Group {
+    let (mut group, mut token) = (Group::new(2), String::new());
+    let mut run = |group: &mut Group, r, lines: &[&str]| {
+        for line in lines {
+            let words =
+                Vec::from_iter(line.replace("TOKEN", &token).split(' ').map(|word| word.replace('_', " ")));
+            let reply = group.run_args(r, &Vec::from_iter(words.iter().map(String::as_bytes)));
+            assert!(!reply.starts_with('-'), "{line}: {reply}");
+            token = reply.trim_start_matches('[').chars().take_while(char::is_ascii_digit).collect();
+        }
+        group.pass(2000, 100);
+    };
+    run(&mut group, EAST, before);
+    group.cut(EAST, WEST);
+    run(&mut group, EAST, void);
+    let lines = take_over_from_east(&mut group);
+    run(&mut group, WEST, newer);
+    replay(&mut group, &lines);
+    group.pass(500, 100);
+    group
+}
+
+#[test]
+fn the_replay_keeps_newer_locks_entries_and_elements() {
+    let group = &mut replayed(
+        &["RPUSH l a b", "RPUSH home:l a b", "XADD home:y * f 1", "LOCK home:lock 3000"],
+        &[
+            "RELEASE home:lock TOKEN",
+            "XGROUP CREATE home:x g $ MKSTREAM",
+            "XADD home:x * f 1",
+            "XCFGSET home:y IDMP-MAXSIZE 77",
+            "LSET l 0 A",
+            "LSET home:l 0 A",
+        ],
+        &["LOCK home:lock 900000", "XADD home:x * f 2", "XADD home:y * f 2", "LPUSH l c", "LPUSH home:l c"],
+    );
+    assert_eq!(group.run(WEST, "EXISTS home:lock; XLEN home:x; XLEN home:y"), "[1, 2, 2]");
+    assert!(group.read(WEST, "XINFO STREAM home:y").contains(", 77,"));
+    assert_eq!(
+        ["l", "home:l"].map(|key| group.read(WEST, &format!("LRANGE {key} 0 -1"))),
+        [r#"["c", "A", "b"]"#; 2]
+    );
+}
+
+#[test]
+fn the_replay_restores_the_whole_of_an_expired_key() {
+    let group = &mut replayed(
+        &["HSET s cart book n 5", "PEXPIRE s 3000", "XADD home:x * f 1", "PEXPIRE home:x 3000"],
+        &["HINCRBY s n 1", "EXPIRE s 900", "PERSIST home:x", "XADD home:x * f 2", "XCFGSET home:x MAXLEN 9"],
+        &[],
+    );
+    assert_eq!(group.run(WEST, "HMGET s cart n; XLEN home:x"), r#"[["book", "6"], 2]"#);
+}
+
+#[test]
+fn the_replay_omits_what_the_target_does_itself() {
+    let group = &mut replayed(
+        &["XCFGSET home:changes CAPTURE user:*", "QADD home:q INCR_inherited CALL DELAY 3000"],
+        &["SET user:1 x", "EVAL redis.call('SET','user:2',1) 0", "QADD home:q INCR_void CALL"],
+        &[],
+    );
+    assert_eq!(group.run(WEST, "MGET inherited void; XLEN home:changes"), r#"[["1", "1"], 2]"#);
+}
+
+#[test]
+fn the_replay_repeats_the_changes_of_jobs() {
+    let group = &mut replayed(
+        &[
+            "QADD home:q done ID a",
+            "QADD home:q cancelled ID b",
+            "QADD home:q stale ID c",
+            "QADD home:q kept",
+        ],
+        &[
+            "QPOP home:q 9000",
+            "QACK home:q TOKEN",
+            "QJOB CANCEL home:q b",
+            "QADD home:q fresh ID c REPLACE",
+            "QADD home:q void",
+            "QJOB PAUSE home:q *",
+        ],
+        &["QADD home:q newer"],
+    );
+    assert!(!group.run(WEST, "QPOP home:q 9000").starts_with("[["), "it is paused");
+    let jobs = group.run(WEST, "QJOB RESUME home:q *; QPOP home:q 9000 COUNT 9");
+    let counts = ["done", "cancelled", "stale", "kept", "fresh", "void", "newer"]
+        .map(|text| jobs.matches(text).count());
+    assert_eq!(counts, [0, 0, 0, 1, 1, 1, 1], "{jobs}");
+}
+
+#[test]
+fn the_replay_does_not_restore_a_key_that_cannot_have_expired() {
+    let group =
+        &mut replayed(&["RPUSH l a b", "EXPIRE l 4000"], &["RPUSH l c", "EXPIRE l 9000"], &["LPOP l 2"]);
+    assert_eq!(group.read(WEST, "LRANGE l 0 -1"), r#"["c"]"#);
+}
+
+#[test]
+fn a_dependent_job_runs_once_whichever_side_has_released_it() {
+    let work = ["QPOP home:q 9000", "QACK home:q TOKEN"];
+    for newer in [&work[..], &[]] {
+        let group =
+            &mut replayed(&["QADD home:q work ID w", "QADD home:q INCR_paid CALL AFTER w"], &work, newer);
+        assert_eq!(group.read(WEST, "GET paid"), "\"1\"", "{newer:?}");
+    }
+}
+
+#[test]
+fn a_queue_resumes_only_after_its_merge() {
+    let before = ["QADD home:q other", "QJOB PAUSE home:q *", "QADD home:q INCR_paid CALL"];
+    assert_eq!(replayed(&before, &["QJOB RESUME home:q *"], &[]).read(WEST, "GET paid"), "\"1\"");
 }

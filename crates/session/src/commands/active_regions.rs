@@ -65,12 +65,12 @@ pub(super) fn describe_cluster(node: &Node) -> Result<NewRegion, CommandError> {
 
 /// `JOIN` of a member: tells it where another region of its group is reached.
 async fn reconnect(node: &Node, addresses: &[String]) -> Result<String, CommandError> {
-    let me = node.with_regions(Regions::me);
+    let identity = node.with_regions(Regions::identity).unwrap_or_default();
     let asked = Link::connect_to_region(node, addresses, ANY_REGION).await.map(|(_, answer)| answer);
     match asked {
         Ok(answer)
             if answer.membership == Membership::Member
-                && Some(answer.region) != me
+                && answer.region != identity.1
                 && answer.region != ANY_REGION
                 && !addresses
                     .iter()
@@ -83,9 +83,16 @@ async fn reconnect(node: &Node, addresses: &[String]) -> Result<String, CommandE
         }
         Ok(answer)
             if answer.membership != Membership::Member
-                && node.with_regions(|regions| regions.is_member(answer.region)) == Some(true) =>
+                && node.with_regions(|regions| {
+                    !regions.was_removed(answer.region) && answer.region != ANY_REGION
+                }) == Some(true) =>
         {
             node.set_hint(answer.region, addresses).await;
+            // The leader does not ask a region that has joined since.
+            if answer.membership == Membership::Removed {
+                let last = answer.of(identity.1).position.closed.0;
+                let _or_known = node.request_in_region(&Request::Removed { identity, last }, &[]).await;
+            }
             Err(CommandError::fixed("TRYAGAIN this region is just learning that the others have removed it"))
         }
         Ok(_) => Err(refusal("this cluster is already an active-active region")),

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `HELLO region nonce` | this node's nonce |
 //! | `PROOF proof` | this node's proof. The other requests need this one first |
-//! | `MEMBER group caller region count (region number checksum) ... address ...` | this region, the caller's membership, and the last changeset of it |
+//! | `MEMBER group caller region verified count position ... address ...` | this region, the caller's membership, and this region's positions |
 //! | `PULL group caller region from` | this node's clock, how long it has waited, and changesets; or only the last changeset of a removed caller |
 //! | `AS user db protocol epoch version caller number` | OK, once that changeset of the caller is applied. The commands that follow run as those of a client |
 //! | `FOR address previews` | OK. Names that client for the audit log. `previews` is 1 for the console |
@@ -17,6 +17,7 @@
 //!
 //! Release b60eeed replies to `MEMBER`, `FOR`, `CURRENT`, `USAGE` and `DESCRIBE` with a syntax error.
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::str::FromStr;
 use std::sync::Arc;
@@ -37,7 +38,7 @@ use crate::connection::link::Copying;
 use crate::dispatch::{LOADING, WITNESS};
 use crate::node::Node;
 use crate::node::call::Call;
-use crate::regions::identity::OTHER_GROUP;
+use crate::regions::identity::{OTHER_GROUP, POSITION_WORDS, take_position};
 use crate::regions::link::{ACCEPTOR, CALLER, LINK_TIMEOUT, nonce, parse_secret, secret};
 
 /// How long PULL waits for a changeset. An idle region closes one every second.
@@ -73,8 +74,8 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
         [b"HELLO", _, theirs] if theirs.len() <= NONCE_BYTES_MAX => hello(&node, &connection, theirs),
         [b"PROOF", proof] => check_proof(&node, &connection, proof),
         _ if !is_trusted => Err(UNPROVED),
-        [b"MEMBER", group, caller, wanted, count, ref rest @ ..] => {
-            member(&node, &connection, [group, caller, wanted, count], rest).await
+        [b"MEMBER", group, caller, wanted, verified, count, ref rest @ ..] => {
+            member(&node, &connection, [group, caller, wanted, verified, count], rest).await
         }
         [b"PULL", group, caller, region, from] => {
             pull(&node, &connection, [group, caller, region, from]).await
@@ -157,20 +158,23 @@ fn reply_numbers(connection: &Connection, numbers: &[i64]) {
 async fn member(
     node: &Node,
     connection: &Connection,
-    [group, caller, wanted, count]: [&[u8]; 4],
+    [group, caller, wanted, verified, count]: [&[u8]; 5],
     rest: &[&[u8]],
 ) -> Outcome {
     let (group, caller) = (number(group)?, number(caller)?);
-    let (positions, addresses) =
-        rest.split_at_checked(number::<usize>(count)?.saturating_mul(3)).ok_or(CommandError::SYNTAX)?;
-    let parse = |[region, at, checksum]: &[&[u8]; 3]| Ok((number(region)?, (number(at)?, number(checksum)?)));
-    let positions = positions.as_chunks().0.iter().map(parse).collect::<Result<Vec<_>, CommandError>>()?;
-    let answer = node.answer_caller((group, caller), number(wanted)?, &positions).await?;
+    let (positions, addresses) = rest
+        .split_at_checked(number::<usize>(count)?.saturating_mul(POSITION_WORDS))
+        .ok_or(CommandError::SYNTAX)?;
+    let numbers = positions.iter().map(|word| number(word)).collect::<Result<Vec<_>, _>>()?;
+    let positions = BTreeMap::from_iter(numbers.as_chunks().0.iter().copied().map(take_position));
+    let answer = node.answer_caller((group, caller), number(wanted)?, verified == b"1", &positions).await?;
     connection.link.borrow_mut().identity = Some((group, answer.region));
     // A copy of the caller's region is behind what this one has of it.
-    if positions.iter().any(|(region, own)| {
-        *region == caller && caller != answer.region && (own.0 > answer.position.0 || *own == answer.position)
-    }) {
+    let known = answer.of(caller).position.received;
+    if positions.get(&caller).is_some_and(|own| own.received.0 > known.0 || own.received == known)
+        && caller != answer.region
+        && answer.regions.values().all(|known| !known.differs)
+    {
         node.learn_addresses(
             caller,
             &Vec::from_iter(addresses.iter().map(|addr| String::from_utf8_lossy(addr).into_owned())),

@@ -154,6 +154,8 @@ pub(crate) struct LogPosition {
     pub(crate) forwarded: std::cell::RefCell<std::collections::BTreeMap<(u64, u32), Option<u64>>>,
     /// The last value of `written` for which `QUORATE REGION WAIT` has reported that the write may be void.
     pub(crate) reported_void: Cell<u64>,
+    /// The value of `written` when a write was last found void, unless the connection has forwarded another since.
+    pub(crate) void_at: Cell<Option<u64>>,
     /// When the last write was forwarded.
     pub(crate) forwarded_at: Cell<Option<quorate_env::Instant>>,
 }

@@ -177,7 +177,17 @@ impl State {
             .filter_map(|args| Some(placement.scope(command::resolve(&args).ok()?, &args)));
         let (scope, steps) = (scopes.fold(Scope::ANYWHERE, Scope::and), queue.transaction.len());
         let has_local_steps = lines(&queue.lines).count() != steps;
-        let scope = self.forwarding.watches_in.get().map_or(scope, |region| scope.and(Scope::only(region)));
+        let mut scope =
+            self.forwarding.watches_in.get().map_or(scope, |region| scope.and(Scope::only(region)));
+        // Its sender may have chosen this region for the watched keys.
+        if self.connection.link.borrow().table.is_some() {
+            scope = self
+                .watches
+                .borrow()
+                .keys()
+                .map(|key| placement.scope_of_key(key, false))
+                .fold(scope, Scope::and);
+        }
         let Some(destination) = self.destination(placement, scope) else { return Some(Dispatch::Soon) };
         let region = match destination {
             None if self.forwarding.watches_in.get().is_some() => {

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_env::{clock, timeout};
 use quorate_keyspace::Victim;
-use quorate_keyspace::regions::{RegionId, Regions};
+use quorate_keyspace::regions::RegionId;
 use quorate_resp::Value;
 
 use super::CHECK_INTERVAL;
@@ -69,10 +69,8 @@ pub(super) async fn ask_other_regions(node: &Node) {
             clock::sleep(if is_likely { POLL_INTERVAL } else { CHECK_INTERVAL }).await;
             continue;
         }
-        let (me, reports) =
-            node.with_regions(|regions: &Regions| (regions.me(), regions.reports())).unwrap_or_default();
-        let others = reports.iter().filter(|it| it.id != me && it.role != "removed" && it.has_started);
-        let others = Vec::from_iter(others.map(|report| report.id));
+        let others: Vec<_> =
+            node.with_regions(|regions| regions.asked_members().collect()).unwrap_or_default();
         let places = others
             .iter()
             .flat_map(|region| node.addresses_of(|id| id == *region).into_iter().map(|addr| (*region, addr)));
@@ -93,7 +91,9 @@ pub(super) async fn ask_other_regions(node: &Node) {
             let decide = |(at, victim): (usize, Victim)| {
                 let least = answers.iter().filter_map(|(_, scores)| scores.get(at)).min();
                 let is_used = least.is_some_and(|score| k.adopt_score(victim.db, &victim.key, *score));
-                (victim, is_answered && !is_used)
+                // A region may have been cut off since the key was chosen.
+                let evicts = is_answered && !is_used && k.may_evict(victim.db, &victim.key);
+                (victim, evicts)
             };
             candidates.into_iter().enumerate().map(decide).collect()
         });

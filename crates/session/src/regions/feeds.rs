@@ -15,7 +15,7 @@ use quorate_resp::Value;
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::identity::ANY_REGION;
+use super::identity::{ANY_REGION, DIVERGED};
 use super::link::{LINK_TIMEOUT, Link};
 use super::{CHECK_INTERVAL, status};
 use crate::node::Node;
@@ -127,6 +127,7 @@ struct Arrivals {
     any: Instant,
     is_relayed: bool,
     is_newer: bool,
+    has_diverged: bool,
     clock_offset_ms: i64,
 }
 
@@ -175,6 +176,7 @@ impl Feeds {
                 any: Instant::now(),
                 is_relayed: false,
                 is_newer: false,
+                has_diverged: false,
                 clock_offset_ms: 0,
             };
             inbox.is_silent = arrivals.entry(place).or_insert(new).any.elapsed() > SILENT_AFTER
@@ -196,6 +198,7 @@ impl Feeds {
             let inbox = inboxes.get(&(target, region)).filter(|_| target == Target::Live)?;
             let state = match inbox.changesets.front() {
                 Some(next) if regions.contradicts(next) => LinkState::Diverged,
+                _ if arrivals.has_diverged => LinkState::Diverged,
                 None if arrivals.is_newer => LinkState::NewerVersion,
                 _ if arrivals.is_newer => LinkState::Direct,
                 _ if arrivals.any.elapsed() > status::UNREACHABLE_AFTER => LinkState::Down,
@@ -249,6 +252,10 @@ impl Feeds {
 
     /// Handles the result of a request. `is_direct`: it has gone to the region that wrote the changesets.
     fn take(&self, place: Place, pulled: io::Result<Pulled>, is_direct: bool) {
+        if is_direct {
+            let has_diverged = pulled.as_ref().is_err_and(|error| error.to_string().ends_with(DIVERGED));
+            self.note(place, |arrivals| arrivals.has_diverged = has_diverged);
+        }
         match pulled {
             Ok(Pulled::Changesets(changesets, offset_ms)) => {
                 let is_new = self.add(place, changesets);

@@ -1,7 +1,8 @@
 //! Decides whether both ends of a link are the members that they claim to be (R206).
 //!
-//! Each end tells the other the number and the checksum of the last changeset that it has from it. A region that has not written that
-//! changeset was rolled back or is a copy. It then ends its membership, as does a region whose timeline has forked since it joined.
+//! Each end tells the other its position in the changesets of every region. A region that has not written what the other has of it was
+//! rolled back or is a copy. It then ends its membership, as does a region whose timeline has forked since it joined. If that is true of
+//! both ends, or if they have different histories of a third region, they refuse the link, and an operator chooses one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 use quorate_env::timeout;
 use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::regions::{LAST_UNKNOWN, RegionId, Regions, Request};
+use quorate_keyspace::regions::{LAST_UNKNOWN, Position, RegionId, Regions, Request};
 use quorate_keyspace::{CommandError, Keyspace};
 use quorate_resp::Value;
 
@@ -18,6 +19,8 @@ use crate::node::Node;
 
 /// How long a node tries to learn the latest state of its own region.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// A region is in contact with this one if a changeset of it has arrived that is at most this old.
+const CONTACT_MS: u64 = 5000;
 /// As the region that a caller expects.
 pub(crate) const ANY_REGION: RegionId = 0;
 
@@ -30,8 +33,21 @@ const NO_MEMBER: CommandError =
 const NO_QUORUM: CommandError =
     CommandError::fixed("TRYAGAIN this node cannot reach the leader of its region");
 
-/// The number and the checksum of a changeset.
-pub(crate) type Position = (u64, u64);
+/// Ends the error for a link whose ends cannot both stay members.
+pub(super) const DIVERGED: &str = "which was rolled back or copied";
+
+/// The numbers that `MEMBER` has for each region.
+pub(crate) const POSITION_WORDS: usize = 5;
+
+fn put_position(region: RegionId, Position { received, closed }: Position) -> [u64; POSITION_WORDS] {
+    [region.into(), received.0, received.1, closed.0, closed.1]
+}
+
+pub(crate) fn take_position(
+    [region, number, checksum, whole, closed_ms]: [u64; POSITION_WORDS],
+) -> (RegionId, Position) {
+    (region as RegionId, Position { received: (number, checksum), closed: (whole, closed_ms) })
+}
 
 /// What a region knows of the region that has called it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,8 +56,17 @@ pub(crate) enum Membership {
     Member,
     /// It is removed, and the members have yet to agree on its last changeset.
     Leaving,
-    /// It is removed, and the position is that of its last valid changeset. The checksum is 0 if it is unknown.
+    /// It is removed, and the position is that of its last valid changeset.
     Removed,
+}
+
+/// What the answering region knows of one region.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Known {
+    pub(crate) position: Position,
+    pub(crate) is_member: bool,
+    /// The caller has another history of it.
+    pub(crate) differs: bool,
 }
 
 /// The reply to `MEMBER`.
@@ -50,37 +75,47 @@ pub(crate) struct Answer {
     /// The region that answers, or [`ANY_REGION`] if it does not tell.
     pub(crate) region: RegionId,
     pub(crate) membership: Membership,
-    pub(crate) position: Position,
-    /// For a removed caller: the last valid changeset of each region, or `u64::MAX` for a member. `None` if it does not tell.
-    pub(crate) valid: Option<BTreeMap<RegionId, u64>>,
+    /// Release b60eeed tells only the last changeset of a removed caller, without its checksum and its time.
+    pub(crate) regions: BTreeMap<RegionId, Known>,
 }
 
 impl Answer {
     /// That of a node which knows nothing against the caller.
     fn plain(region: RegionId) -> Self {
-        Self { region, membership: Membership::Member, position: (0, 0), valid: None }
+        Self { region, membership: Membership::Member, regions: BTreeMap::new() }
+    }
+
+    pub(crate) fn of(&self, region: RegionId) -> Known {
+        self.regions.get(&region).copied().unwrap_or_default()
     }
 
     pub(crate) fn numbers(&self) -> Vec<i64> {
-        let valid = self.valid.iter().flatten().flat_map(|(region, last)| [(*region).into(), *last as i64]);
-        let head =
-            [self.region.into(), self.membership as i64, self.position.0 as i64, self.position.1 as i64];
-        head.into_iter().chain(valid).collect()
+        let regions = self.regions.iter().flat_map(|(region, known)| {
+            put_position(*region, known.position)
+                .into_iter()
+                .chain([known.is_member, known.differs].map(u64::from))
+        });
+        [self.region.into(), self.membership as u64]
+            .into_iter()
+            .chain(regions)
+            .map(u64::cast_signed)
+            .collect()
     }
 
     fn parse(reply: &Value) -> Option<Self> {
-        let numbers = reply.as_array()?.iter().map(Value::as_int).collect::<Option<Vec<_>>>()?;
-        let (&[region, membership, number, checksum], rest) = numbers.split_first_chunk()?;
+        let numbers = reply.as_array()?.iter().map(|number| number.as_int().map(i64::cast_unsigned));
+        let numbers = numbers.collect::<Option<Vec<_>>>()?;
+        let (&[region, membership], rest) = numbers.split_first_chunk()?;
         let membership =
             *[Membership::Member, Membership::Leaving, Membership::Removed].get(membership as usize)?;
-        let valid = Some(
-            rest.as_chunks().0.iter().map(|&[region, last]| (region as RegionId, last as u64)).collect(),
-        );
+        let known = |&[position @ .., is_member, differs]: &[u64; POSITION_WORDS + 2]| {
+            let (region, position) = take_position(position);
+            (region, Known { position, is_member: is_member == 1, differs: differs == 1 })
+        };
         Some(Self {
             region: region as RegionId,
             membership,
-            position: (number as u64, checksum as u64),
-            valid,
+            regions: rest.as_chunks().0.iter().map(known).collect(),
         })
     }
 }
@@ -120,12 +155,12 @@ impl Node {
         let _ = self.request_in_region(&Request::Removed { identity, last: LAST_UNKNOWN }, &[]).await;
     }
 
-    /// Whether this region has written a changeset with this number and checksum. True if that cannot be told any more.
-    pub(super) fn has_written(&self, (number, checksum): Position) -> bool {
-        let Some((me, own)) = self.with_regions(|regions| (regions.me(), regions.received_of(regions.me())))
-        else {
-            return false;
-        };
+    /// Whether this region has written the changesets up to a position. True if that cannot be told any more.
+    pub(super) fn has_written(&self, position: Position) -> bool {
+        let (me, (number, checksum)) = (self.me(), position.received);
+        let own =
+            self.with_regions(|regions| (regions.received_of(me), regions.has_other_history(me, position)));
+        let Some((own, false)) = own.filter(|(own, _)| position.closed.0 <= own.0) else { return false };
         if number == 0 || number >= own.0 {
             return number == 0 || (number, checksum) == own;
         }
@@ -133,31 +168,42 @@ impl Node {
         next.first().is_none_or(|next| next.previous() == checksum)
     }
 
-    /// Checks what another region has of this one, and ends the membership if this one has not written that.
-    async fn check_history(&self, position: Position) -> Result<(), CommandError> {
+    /// Whether another region has changesets of this one that it has not written. This node may lag, so it checks twice.
+    async fn lacks_history(&self, position: Position) -> Result<bool, CommandError> {
         if self.has_written(position) || is_injected(Bug::LinkTrustsAddress) {
-            return Ok(());
+            return Ok(false);
         }
         let identity = self.with_regions(Regions::identity);
         timeout(CATCH_UP_TIMEOUT, self.replica.catch_up()).await.map_err(|_| NO_QUORUM)?;
-        if self.has_written(position) {
-            return Ok(());
-        }
-        if self.with_regions(Regions::identity) == identity {
-            self.end_membership(
-                "another region has writes of it that it lacks: it was rolled back, or is a copy",
-            )
-            .await;
-        }
-        Err(NO_MEMBER)
+        (self.with_regions(Regions::identity) == identity)
+            .then(|| !self.has_written(position))
+            .ok_or(NO_MEMBER)
     }
 
-    /// Answers `MEMBER`. The caller expects the region `wanted`, and has this position of it.
+    /// Called when `other` has changesets of this region that it has not written. While that region is in contact with this one, the claim
+    /// comes from a copy of it.
+    async fn end_as_copy(&self, other: RegionId) -> CommandError {
+        let position =
+            self.with_regions(|regions| regions.positions().find(|(region, _)| *region == other)).flatten();
+        if position.is_some_and(|(_, position)| position.closed.1 + CONTACT_MS > self.now_ms()) {
+            return CommandError::new(format!(
+                "TRYAGAIN the two ends have another history of one region, {DIVERGED}"
+            ));
+        }
+        self.end_membership(
+            "another region has writes of it that it lacks: it was rolled back, or is a copy",
+        )
+        .await;
+        NO_MEMBER
+    }
+
+    /// Answers `MEMBER`. The caller expects the region `wanted`. With `is_verified`, it has found its own history in order.
     pub(crate) async fn answer_caller(
         &self,
         (group, caller): (u64, RegionId),
         wanted: RegionId,
-        positions: &[(RegionId, Position)],
+        is_verified: bool,
+        positions: &BTreeMap<RegionId, Position>,
     ) -> Result<Answer, CommandError> {
         let own = self.with_regions(|regions| (regions.identity(), regions.is_joining()));
         let ((_, me), _) =
@@ -166,29 +212,36 @@ impl Node {
             return Err(OTHER_REGION);
         }
         // The nodes of a removed region still fetch its changesets from each other.
-        if caller != me {
-            self.check_member()?;
-            // A region that has taken over stays a member, whatever the removed one has of it.
-            let is_removed = self.with_regions(|regions| regions.was_removed(caller)) == Some(true);
-            for (_, position) in positions.iter().filter(|(region, _)| *region == me && !is_removed) {
-                self.check_history(*position).await?;
-            }
+        if caller == me {
+            return Ok(Answer::plain(me));
+        }
+        self.check_member()?;
+        let of_caller = |region| positions.get(&region).copied().unwrap_or_default();
+        let lacks_history = self.lacks_history(of_caller(me)).await?;
+        // A region that has taken over stays a member, whatever the removed one has of it.
+        if lacks_history
+            && is_verified
+            && self.with_regions(|regions| regions.was_removed(caller)) == Some(false)
+        {
+            return Err(self.end_as_copy(caller).await);
         }
         let answer = self.with_regions(|regions| {
-            let received = regions.received_of(caller);
             let is_leaving =
                 |region| regions.was_removed(region) && regions.last_of_removed(region).is_none();
-            let (membership, position) = match regions.last_of_removed(caller) {
-                _ if caller == me => (Membership::Member, (0, 0)),
-                Some(_) if regions.applied().into_keys().any(is_leaving) => (Membership::Leaving, received),
-                Some(last) => (Membership::Removed, if last == received.0 { received } else { (last, 0) }),
-                None if regions.was_removed(caller) => (Membership::Leaving, received),
-                None => (Membership::Member, received),
+            let membership = match regions.was_removed(caller) {
+                false => Membership::Member,
+                true if regions.applied().into_keys().any(is_leaving) => Membership::Leaving,
+                true => Membership::Removed,
             };
-            let last = |(region, last)| (region, if regions.is_member(region) { u64::MAX } else { last });
-            let valid = (membership == Membership::Removed)
-                .then(|| regions.applied().into_iter().map(last).collect());
-            Answer { region: me, membership, position, valid }
+            let known = |(region, position)| {
+                let differs = if region == me {
+                    lacks_history
+                } else {
+                    regions.has_other_history(region, of_caller(region))
+                };
+                (region, Known { position, is_member: regions.is_member(region), differs })
+            };
+            Answer { region: me, membership, regions: regions.positions().map(known).collect() }
         });
         answer.ok_or(OTHER_GROUP)
     }
@@ -214,42 +267,69 @@ impl Link {
 
     /// Queues `MEMBER`.
     pub(super) fn ask_membership(&mut self, node: &Node, wanted: RegionId) {
+        self.send_member(node, wanted, false);
+    }
+
+    fn send_member(&mut self, node: &Node, wanted: RegionId, is_verified: bool) {
         self.asked_as = node.with_regions(Regions::identity);
         let numbers = node.with_regions(|regions| {
-            let positions = regions
-                .positions()
-                .flat_map(|(region, (number, checksum))| [region.into(), number, checksum]);
-            let positions = Vec::from_iter(positions);
-            [
-                &[regions.group(), regions.me().into(), wanted.into(), positions.len() as u64 / 3][..],
-                &positions,
-            ]
-            .concat()
+            let positions = Vec::from_iter(regions.positions().map(|(region, at)| put_position(region, at)));
+            let head = [
+                regions.group(),
+                regions.me().into(),
+                wanted.into(),
+                is_verified.into(),
+                positions.len() as u64,
+            ];
+            [&head, positions.as_flattened()].concat()
         });
         let addresses = if node.replica.leads() && node.check_member().is_ok() {
             node.region_addresses()
         } else {
             Vec::new()
         };
-        let numbers = numbers.unwrap_or(vec![0; 4]).into_iter().map(|number| number.to_string());
+        let numbers = numbers.unwrap_or(vec![0; 5]).into_iter().map(|number| number.to_string());
         self.send_request(&Vec::from_iter(["MEMBER".to_owned()].into_iter().chain(numbers).chain(addresses)));
     }
 
-    /// Receives the reply to `MEMBER`. Fails if it shows that this region was rolled back, unless it already knows.
+    /// Receives the reply to `MEMBER`. Fails if it shows that either end was rolled back, unless that is known.
     pub(super) async fn membership(&mut self, node: &Node) -> io::Result<Answer> {
         let reply = self.receive_result(LINK_TIMEOUT + CATCH_UP_TIMEOUT).await?;
-        let answer =
+        let mut answer =
             Answer::parse(&reply).ok_or_else(|| io::Error::other("the reply to MEMBER is damaged"))?;
         if node.with_regions(Regions::identity) != self.asked_as {
             return Err(io::Error::other("this region has joined again meanwhile"));
         }
-        let counts = |regions: &Regions| regions.exchanges() && !regions.was_removed(answer.region);
-        if answer.position.1 != 0 && node.with_regions(counts) == Some(true) {
-            node.check_history(answer.position)
-                .await
-                .map_err(|error| io::Error::other(error.text().to_owned()))?;
+        for (region, known) in answer.regions.iter_mut().filter(|(region, _)| **region != answer.region) {
+            known.differs |=
+                node.with_regions(|it| it.has_other_history(*region, known.position)) == Some(true);
+        }
+        if node.with_regions(|regions| regions.exchanges() && !regions.was_removed(answer.region))
+            == Some(true)
+        {
+            self.check_histories(node, &answer).await?;
         }
         Ok(answer)
+    }
+
+    async fn check_histories(&mut self, node: &Node, answer: &Answer) -> io::Result<()> {
+        let (me, failed) = (node.me(), |error: CommandError| io::Error::other(error.text().to_owned()));
+        let lacks_history = node.lacks_history(answer.of(me).position).await.map_err(failed)?;
+        let differs = |region: &RegionId| {
+            *region != me && answer.of(*region).differs && answer.membership == Membership::Member
+        };
+        match (lacks_history, differs(&answer.region)) {
+            (true, false) => return Err(failed(node.end_as_copy(answer.region).await)),
+            (false, true) => {
+                self.send_member(node, answer.region, true);
+                self.receive_result(LINK_TIMEOUT + CATCH_UP_TIMEOUT).await?;
+            }
+            _ => {}
+        }
+        answer.regions.keys().copied().find(differs).map_or(Ok(()), |region| {
+            let name = node.with_regions(|regions| regions.name_of(region)).unwrap_or_default();
+            Err(io::Error::other(format!("it has another history of region {name}, {DIVERGED}")))
+        })
     }
 
     /// Learns what it can from a node of release b60eeed. Its `POSITION` is 0 outside of a group, and its `PULL` checks the group.
@@ -263,7 +343,8 @@ impl Link {
             let numbers = [group, me.into(), wanted.into(), from].map(|number| number.to_string());
             self.send_request(&[&["PULL".to_owned()], &numbers[..]].concat());
             if let Some([Value::Int(last)]) = self.receive_result(LINK_TIMEOUT).await?.as_array() {
-                (answer.membership, answer.position) = (Membership::Removed, (last.unsigned_abs(), 0));
+                answer.membership = Membership::Removed;
+                answer.regions.entry(me).or_default().position.closed.0 = last.unsigned_abs();
             }
         }
         Ok(answer)

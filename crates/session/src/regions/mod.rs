@@ -53,20 +53,24 @@ pub(crate) struct RegionService {
     forwarded: RefCell<BTreeMap<(u64, RegionId), u64>>,
     /// Why the leader last could not fetch from a region.
     errors: RefCell<BTreeMap<RegionId, String>>,
-    /// The removed regions that have removed this one too.
-    rivals: RefCell<Vec<String>>,
+    /// The removed regions that still serve clients, and whether they have removed this one too.
+    rivals: RefCell<Vec<(String, bool)>>,
     /// Held while this node writes a lost-writes file.
     saving: tokio::sync::Mutex<()>,
     /// This node has executed JOIN, which may have left a lost-writes file.
     pub(crate) has_joined: Cell<bool>,
-    /// The writes up to this log index may be void: this node has saved some since.
+    /// The writes up to this log index may be void.
     void_index: Cell<u64>,
+    /// The group and the region, as this node has last seen them.
+    membership: Cell<Option<(u64, RegionId)>>,
+    turnover: RefCell<status::Turnover>,
 }
 
 impl RegionService {
     pub(crate) fn new(random: Arc<dyn Random>) -> Self {
-        let (idle, forwarded, errors, rivals, saving, has_joined, void_index) = Default::default();
-        Self { random, idle, forwarded, errors, rivals, saving, has_joined, void_index }
+        let (idle, forwarded, errors, rivals, saving, has_joined, void_index, membership, turnover) =
+            Default::default();
+        Self { random, idle, forwarded, errors, rivals, saving, has_joined, void_index, membership, turnover }
     }
 }
 

@@ -19,6 +19,7 @@ impl Node {
         forwarded.retain(|(other, _), _| *other == group);
         forwarded.insert((group, region), number);
         client.position.forwarded_at.set(Some(Instant::now()));
+        client.position.void_at.set(None);
         if let Some(number) = number {
             self.regions
                 .forwarded
@@ -54,13 +55,15 @@ impl Node {
         Some(known)
     }
 
-    /// Forgets the forwarded writes of a client that a takeover has made void. Returns whether there were any.
-    fn take_void_forwarded(&self, client: &Connection) -> bool {
+    /// Forgets the forwarded writes of a client that a takeover has made void, and notes that there were some.
+    fn take_void_forwarded(&self, client: &Connection) {
         let is_void = |(_, region): &(u64, RegionId), number: &mut Option<u64>| {
             let last = self.with_regions(|regions| regions.last_of_removed(*region)).flatten();
             last.is_some_and(|last| *number > Some(last))
         };
-        client.position.forwarded.borrow_mut().extract_if(.., is_void).count() > 0
+        if client.position.forwarded.borrow_mut().extract_if(.., is_void).count() > 0 {
+            client.position.void_at.set(Some(client.position.written.get()));
+        }
     }
 
     /// Waits a while until this region's copy has the writes that a client has forwarded.
@@ -123,10 +126,14 @@ impl Node {
             others.filter(|other| is_here && has_all(other.id)).count() as i64
         };
         let written = client.position.written.get();
-        let is_own_void = written <= self.regions.void_index.get()
+        self.follow_membership();
+        self.take_void_forwarded(client);
+        if written <= self.regions.void_index.get()
             && self.check_member().is_ok()
-            && client.position.reported_void.replace(written) != written;
-        let is_void = self.take_void_forwarded(client) || is_own_void;
-        self.with_regions(count).filter(|_| !is_void)
+            && client.position.reported_void.replace(written) != written
+        {
+            client.position.void_at.set(Some(written));
+        }
+        self.with_regions(count).filter(|_| client.position.void_at.get() != Some(written))
     }
 }

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::regions::{Changeset, RegionId, Regions, Request, VoidWrites};
+use quorate_keyspace::regions::{Changeset, Position, RegionId, Regions, Request, VoidWrites};
 use quorate_keyspace::{CommandError, fork_time_of};
 use quorate_replica::recovery::void_file::VoidFile;
 
 use super::CHECK_INTERVAL;
-use super::identity::{ANY_REGION, Answer, Membership, OTHER_GROUP, Position};
+use super::identity::{ANY_REGION, Answer, Membership, OTHER_GROUP};
 use super::link::Link;
 use crate::node::Node;
 
@@ -49,7 +49,7 @@ impl Node {
         self.with_regions(|regions| regions.retained().get(&region).copied()).flatten().unwrap_or_default()
     }
 
-    fn me(&self) -> RegionId {
+    pub(super) fn me(&self) -> RegionId {
         self.with_regions(Regions::me).unwrap_or_default()
     }
 
@@ -57,13 +57,20 @@ impl Node {
     fn void_after(&self, last: Option<Position>) -> Void {
         let (region, unconfirmed) = (self.me(), self.retained_of(self.me()).0 + 1);
         let (first, since_ms) = match last {
-            // All writes before the fork are in the changesets of the old timeline. Only cluster version 7 accepts any after it.
-            Some((last, _)) if self.has_forked_timeline() => {
+            // All writes before the fork are in the changesets of the old timeline, unless the region was rolled back before it. Only
+            // cluster version 7 accepts any after it.
+            Some(Position { closed: (last, closed_ms), .. }) if self.has_forked_timeline() => {
                 let is_old = !self.replica.with_keyspace(|k| k.level().follows_merge_rules);
-                (last + 1, is_old.then(|| fork_time_of(self.fork_term())))
+                let times = [
+                    is_old.then(|| fork_time_of(self.fork_term())),
+                    (closed_ms > 0).then_some(closed_ms + 1),
+                ];
+                (last + 1, times.into_iter().flatten().min())
             }
-            Some(last) if last.1 == 0 || self.has_written(last) || is_injected(Bug::VoidChosenByNumber) => {
-                (last.0 + 1, None)
+            Some(last)
+                if last.closed.1 == 0 || self.has_written(last) || is_injected(Bug::VoidChosenByNumber) =>
+            {
+                (last.closed.0 + 1, None)
             }
             _ => (0, None),
         };
@@ -131,9 +138,10 @@ impl Node {
             if state() != Some(before) || !is_complete && !is_forced {
                 return Err(INCOMPLETE);
             }
-            let reports = self.with_regions(Regions::reports).unwrap_or_default();
-            let other = reports.iter().find(|it| it.id == void.region && it.id != identity.1);
-            let subject = other.map(|it| format!("-of-{}", it.name)).unwrap_or_default();
+            let other = self
+                .with_regions(|regions| regions.name_of(void.region))
+                .filter(|_| void.region != identity.1);
+            let subject = other.map(|name| format!("-of-{name}")).unwrap_or_default();
             let (functions, jobs, index) =
                 self.replica.with_keyspace(|k| (writes.functions(k), writes.finish(k), k.index()));
             if has_any || !jobs.is_empty() {
@@ -149,20 +157,25 @@ impl Node {
 
     /// Saves and lists the void writes, if the answer of another region tells which they are.
     async fn accept_answer(&self, answer: Answer, is_forced: bool) -> Result<(), CommandError> {
+        let (me, position) = (self.me(), answer.of(self.me()).position);
+        let confirmed = self.with_regions(|regions| regions.seen_by(answer.region, me)).unwrap_or(0);
+        // The group lacks changesets that it had confirmed, or that it had written.
+        let was_rolled_back = position.closed.0 < confirmed.max(self.retained_of(me).0)
+            || answer.regions.values().any(|known| known.is_member && known.differs);
         let mut voids = match answer.membership {
             Membership::Member => return Err(STILL_MEMBER),
             Membership::Leaving => return Err(UNDECIDED),
-            // The group lacks changesets that it had confirmed.
-            Membership::Removed if answer.position.0 < self.retained_of(self.me()).0 && !is_forced => {
-                return Err(OTHER_HISTORY);
-            }
-            Membership::Removed => vec![self.void_after(Some(answer.position))],
+            Membership::Removed if was_rolled_back && !is_forced => return Err(OTHER_HISTORY),
+            Membership::Removed => vec![self.void_after(Some(position))],
         };
         // This region may have the only copy of the writes of one that was removed with it.
         let others = self.with_regions(Regions::retained).unwrap_or_default();
         for (region, (floor, last)) in others.into_iter().filter(|(region, _)| *region != self.me()) {
-            let valid =
-                answer.valid.as_ref().map_or(u64::MAX, |valid| valid.get(&region).copied().unwrap_or(0));
+            let valid = match answer.of(region) {
+                known if known.differs => 0,
+                known if known.is_member || answer.region == ANY_REGION => u64::MAX,
+                known => known.position.closed.0,
+            };
             voids.extend((valid < last).then(|| Void {
                 region,
                 first: valid.max(floor) + 1,
@@ -208,6 +221,18 @@ impl Node {
         }
     }
 
+    /// Notices the end of a membership whose void writes this node has not examined, because another node has executed JOIN.
+    pub(super) fn follow_membership(&self) {
+        let identity =
+            self.with_regions(|regions| (!regions.is_joining()).then(|| regions.identity())).flatten();
+        if let Some(ended) = self.regions.membership.replace(identity).filter(|old| Some(*old) != identity)
+            && self.placement().is_some()
+            && !VoidFile::new(&self.changesets, ended).is_saved()
+        {
+            self.regions.void_index.set(self.replica.with_keyspace(|k| k.index()));
+        }
+    }
+
     /// Tells the health checks whether this region serves its keys.
     pub(crate) fn report_readiness(&self) {
         self.cluster.set_region_refusal(match self.with_regions(Regions::is_joining) {
@@ -223,6 +248,7 @@ pub(super) async fn watch(node: &Node) {
     let reporting = async {
         loop {
             node.report_readiness();
+            node.follow_membership();
             clock::sleep(CHECK_INTERVAL).await;
         }
     };
@@ -251,7 +277,7 @@ pub(super) async fn watch(node: &Node) {
     tokio::join!(reporting, saving, find_rivals(node));
 }
 
-/// Looks for removed regions that serve clients because they have removed this one too.
+/// Looks for removed regions that still serve clients.
 async fn find_rivals(node: &Node) {
     loop {
         let (begun, mut rivals) = (Instant::now(), Vec::new());
@@ -261,7 +287,10 @@ async fn find_rivals(node: &Node) {
         for (region, name, addresses) in former.unwrap_or_default() {
             let asked = Link::connect_to_region(node, &node.usable(addresses), region).await;
             rivals.extend(
-                asked.is_ok_and(|(_, answer)| answer.membership != Membership::Member).then_some(name),
+                asked
+                    .ok()
+                    .filter(|(link, answer)| !link.is_released || answer.membership != Membership::Member)
+                    .map(|(_, answer)| (name, answer.membership != Membership::Member)),
             );
         }
         *node.regions.rivals.borrow_mut() = rivals;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_env::Instant;
 use quorate_keyspace::regions::{LinkState, Reason, RegionReport, Regions};
 
 use crate::node::Node;
@@ -10,6 +11,29 @@ use crate::node::Node;
 pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
 /// A greater difference between two regions' clocks is a warning.
 const CLOCK_OFFSET_MAX_MS: u64 = 1000;
+
+/// A conflict that leaves the list within about this time causes a warning, which lasts for the second one.
+const TURNOVER: (Duration, Duration) = (Duration::from_secs(600), Duration::from_secs(3600));
+
+/// Notices conflicts that leave the list soon after they have entered it.
+#[derive(Default)]
+pub(super) struct Turnover {
+    /// The start of the current interval, and the number of conflicts then.
+    start: Option<(Instant, u64)>,
+    overflowed: Option<Instant>,
+}
+
+impl Turnover {
+    /// Takes [`Regions::conflict_totals`].
+    fn is_too_fast(&mut self, (count, dropped): (u64, u64)) -> bool {
+        if self.start.take_if(|(_, before)| *before < dropped).is_some() {
+            self.overflowed = Some(Instant::now());
+        }
+        self.start.take_if(|(at, _)| at.elapsed() > TURNOVER.0);
+        self.start.get_or_insert((Instant::now(), count));
+        self.overflowed.is_some_and(|at| at.elapsed() < TURNOVER.1)
+    }
+}
 
 /// One active-active region, as this node sees it.
 #[derive(Clone, Debug)]
@@ -65,7 +89,13 @@ impl Node {
         let (is_me, clock_offset_ms) = (report.id == me, report.link.clock_offset_ms);
         let is_installing = self.with_regions(Regions::is_installing) == Some(true);
         let lag_ms = now_ms.saturating_add_signed(clock_offset_ms).saturating_sub(report.closed_ms);
-        let state = match report.link.state {
+        // Only exchanges report on the links.
+        let link = if self.with_regions(Regions::is_removed) == Some(true) {
+            LinkState::Down
+        } else {
+            report.link.state
+        };
+        let state = match link {
             _ if is_me => "self",
             LinkState::Diverged => "diverged",
             LinkState::NewerVersion => "newer",
@@ -117,7 +147,8 @@ pub(super) fn warning(node: &Node, has_gap: bool) -> Option<String> {
                 cause(name)
             ),
             "diverged" => format!(
-                "region {name} has lost writes that it had sent: remove it with QUORATE REGION TAKEOVER, and join it again"
+                "region {name} has diverged from this one{}: remove it with QUORATE REGION TAKEOVER, and join it again",
+                cause(name)
             ),
             "newer" => format!("region {name} runs a higher cluster version: upgrade this region"),
             _ if region.clock_offset_ms.unsigned_abs() > CLOCK_OFFSET_MAX_MS => {
@@ -135,9 +166,21 @@ pub(super) fn warning(node: &Node, has_gap: bool) -> Option<String> {
     {
         warnings.push(error.to_string());
     }
-    warnings.extend(node.regions.rivals.borrow().iter().map(|name| {
-        format!("region {name} and this one have taken over from each other, and both accept writes: stop the clients of one of them")
-    }));
+    let has_joined = |name: &str| regions.iter().any(|it| it.name == name && it.role != "removed");
+    for (name, is_mutual) in node.regions.rivals.borrow().iter().filter(|(name, _)| !has_joined(name)) {
+        warnings.push(match is_mutual {
+            true => format!("region {name} and this one have taken over from each other, and both accept writes: stop the clients of one of them"),
+            false => format!("region {name} was removed, but still accepts writes: stop its clients, and send it QUORATE REGION JOIN"),
+        });
+    }
+    if node.with_regions(|it| node.regions.turnover.borrow_mut().is_too_fast(it.conflict_totals()))
+        == Some(true)
+    {
+        warnings.push(
+            "conflicts have left the list within minutes, perhaps unread: raise region-conflicts-max"
+                .to_owned(),
+        );
+    }
     warnings.extend(
         reports
             .iter()

@@ -1,15 +1,23 @@
 //! The change of a queue as bytes, which another region applies to its copy: the header, then the jobs and reservations that differ.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::Queue;
 use super::snapshot::{put_job, put_reservation, take_head, take_job, take_reservation};
+use super::{Job, Queue, Settings};
 use crate::varint::{DecodeError, put_bytes, put_varint, take_bytes, take_varint};
 
 const JOB: u64 = 0;
 const JOB_REMOVED: u64 = 1;
 const RESERVATION: u64 = 2;
 const RESERVATION_REMOVED: u64 = 3;
+
+/// The kind, the number of a job or the token of a reservation, and its encoding.
+type Entry<'a> = (u64, u64, &'a [u8]);
+
+fn take_entry<'a>(delta: &mut &'a [u8]) -> Result<Entry<'a>, DecodeError> {
+    Ok((take_varint(delta)?, take_varint(delta)?, take_bytes(delta)?))
+}
 
 impl Queue {
     /// What [`Self::apply_delta`] needs to turn `old` into this queue. The cost follows the size of the change if one is a clone of the
@@ -65,8 +73,7 @@ impl Queue {
     pub fn first_added_in(mut delta: &[u8]) -> Result<u64, DecodeError> {
         let last = take_head(take_bytes(&mut delta)?)?.last_number;
         while !delta.is_empty() {
-            let (kind, number, bytes) =
-                (take_varint(&mut delta)?, take_varint(&mut delta)?, take_bytes(&mut delta)?);
+            let (kind, number, bytes) = take_entry(&mut delta)?;
             if (kind, number) == (JOB, last) && take_job(bytes)?.tries == 0 {
                 return Ok(last);
             }
@@ -81,25 +88,28 @@ impl Queue {
     pub fn apply_delta(&mut self, mut delta: &[u8]) -> Result<(), DecodeError> {
         self.adopt_head(&take_head(take_bytes(&mut delta)?)?);
         while !delta.is_empty() {
-            let (kind, number, bytes) =
-                (take_varint(&mut delta)?, take_varint(&mut delta)?, take_bytes(&mut delta)?);
-            if matches!(kind, JOB | JOB_REMOVED) {
-                let at = self.jobs.position(|job| job.number < number);
-                if self.job(number).is_some()
-                    && let Some(old) = self.jobs.remove(at)
-                {
-                    self.unlink(&old);
-                }
-                if kind == JOB {
-                    let job = take_job(bytes)?;
-                    self.link(&job);
-                    self.jobs.insert(at, Arc::new(job));
-                }
-            } else {
-                self.reserved.remove(number);
-                if kind == RESERVATION {
-                    self.reserved.insert(take_reservation(bytes)?);
-                }
+            self.apply_entry(take_entry(&mut delta)?)?;
+        }
+        Ok(())
+    }
+
+    fn apply_entry(&mut self, (kind, number, bytes): Entry<'_>) -> Result<(), DecodeError> {
+        if matches!(kind, JOB | JOB_REMOVED) {
+            let at = self.jobs.position(|job| job.number < number);
+            if self.job(number).is_some()
+                && let Some(old) = self.jobs.remove(at)
+            {
+                self.unlink(&old);
+            }
+            if kind == JOB {
+                let job = take_job(bytes)?;
+                self.link(&job);
+                self.jobs.insert(at, Arc::new(job));
+            }
+        } else {
+            self.reserved.remove(number);
+            if kind == RESERVATION {
+                self.reserved.insert(take_reservation(bytes)?);
             }
         }
         Ok(())
@@ -125,5 +135,66 @@ impl Queue {
         self.groups.set_window(head.groups.window().clone());
         (self.settings, self.last_number) = (head.settings, head.last_number);
         (self.ready_to, self.checked_until_ms) = (head.ready_to, head.checked_until_ms);
+    }
+}
+
+/// Reverts consecutive changes of a queue.
+#[derive(Clone, Debug)]
+pub struct QueueUndo {
+    /// The header before the first change.
+    head: Queue,
+    /// The oldest entry of a reverse delta for each job, and for each reservation (`true`).
+    entries: BTreeMap<(bool, u64), (u64, Vec<u8>)>,
+}
+
+impl QueueUndo {
+    /// Reverts one change. `reverse` is the delta from the new queue to the old one.
+    ///
+    /// # Errors
+    /// If the bytes are not a result of [`Queue::delta_from`].
+    pub fn new(mut reverse: &[u8]) -> Result<Self, DecodeError> {
+        let mut undo = Self { head: take_head(take_bytes(&mut reverse)?)?, entries: BTreeMap::new() };
+        while !reverse.is_empty() {
+            let (kind, number, bytes) = take_entry(&mut reverse)?;
+            undo.entries.insert((kind >= RESERVATION, number), (kind, bytes.to_vec()));
+        }
+        Ok(undo)
+    }
+
+    /// Makes it revert a later change too.
+    pub fn append(&mut self, later: &Self) {
+        for (id, entry) in &later.entries {
+            self.entries.entry(*id).or_insert_with(|| entry.clone());
+        }
+    }
+
+    /// The settings before the changes.
+    #[must_use]
+    pub fn settings(&self) -> Settings {
+        self.head.settings
+    }
+
+    /// The numbers of the changed jobs, and whether the changes have added them.
+    pub fn jobs(&self) -> impl Iterator<Item = (u64, bool)> {
+        self.entries.range(..(true, 0)).map(|((_, number), (kind, _))| (*number, *kind == JOB_REMOVED))
+    }
+
+    /// A changed job as it was before.
+    #[must_use]
+    pub fn job(&self, number: u64) -> Option<Job> {
+        take_job(&self.entries.get(&(false, number)).filter(|(kind, _)| *kind == JOB)?.1).ok()
+    }
+
+    /// The queue before the changes that have led to `queue`.
+    ///
+    /// # Errors
+    /// If a job or a reservation is damaged.
+    pub fn revert(&self, queue: &Queue) -> Result<Queue, DecodeError> {
+        let mut old = queue.clone();
+        old.adopt_head(&self.head);
+        for ((_, number), (kind, bytes)) in &self.entries {
+            old.apply_entry((*kind, *number, bytes))?;
+        }
+        Ok(old)
     }
 }

@@ -49,7 +49,9 @@ impl Keyspace {
     /// Executes a due job in its shard and records the result. Returns its cost in script steps.
     pub(super) fn call_due_job(&mut self, db: usize, key: &[u8], job: &Job, seed: u64) -> u64 {
         self.set_running_job(Some((db, key, job.number)));
+        self.set_job_in_region(Some((db, key, job.number)));
         let steps = self.call_and_record(db, key, job, seed);
+        self.set_job_in_region(None);
         self.set_running_job(None);
         steps
     }

@@ -13,6 +13,7 @@ use quorate_memory::difference;
 
 use super::Regions;
 use super::history::{KeyHistory, KeyId};
+use super::marks::MemberMarks;
 use crate::state::database::Database;
 use crate::state::key::Key;
 use crate::state::retention::measure::{VALUE_WORK_MAX, at_least_estimate};
@@ -37,6 +38,8 @@ pub(crate) struct Bases {
     is_complete: bool,
     /// The large values that the running command has dropped.
     pub(crate) garbage: Vec<Value>,
+    /// The same for marks.
+    pub(crate) dropped_marks: Vec<MemberMarks>,
 }
 
 impl Clone for Bases {
@@ -69,7 +72,11 @@ impl Bases {
 impl Regions {
     /// Compares the changed keys, after an entry of `entry_bytes`.
     pub(crate) fn count_bases(&mut self, databases: &[Database], entry_bytes: usize) {
-        let Self { live, checkpoint, rebuild, bases, .. } = self;
+        /// A merge changes a large value all over, and comparing it whole would pause clients again and again.
+        const MERGE_WORK_MAX: usize = 1 << 18;
+        let Self { live, checkpoint, rebuild, installing, bases, .. } = self;
+        let is_merging = rebuild.is_some() || installing.is_some();
+        let work_max = if is_merging { MERGE_WORK_MAX } else { VALUE_WORK_MAX };
         let others = checkpoint.iter().chain(&*rebuild).filter(|_| !is_injected(Bug::CheckpointCountsAsData));
         let states = others.chain([&*live]);
         if !std::mem::replace(&mut bases.is_complete, true) {
@@ -88,14 +95,18 @@ impl Regions {
                 .filter_map(|state| state.keys.get(id))
                 .filter(|history| history.has_large_base());
             let olds = Vec::from_iter(histories.filter_map(|history| Some(&history.base.as_ref()?.value)));
-            bases.bytes -= bases.counted.remove(&(hash, db)).map_or(0, |(_, bytes)| bytes);
+            let before = bases.counted.remove(&(hash, db)).map_or(0, |(_, bytes)| bytes);
+            bases.bytes -= before;
             let Some(oldest) = olds.first() else { continue };
             let record = databases.get(db).and_then(|database| database.table.get(hash, id.key));
-            let change = difference(&olds, record.map(|record| &record.value), VALUE_WORK_MAX);
-            let bytes = if change.work > VALUE_WORK_MAX {
-                at_least_estimate(change.released, oldest)
-            } else {
-                change.released
+            let change = difference(&olds, record.map(|record| &record.value), work_max);
+            let bytes = match change.work > work_max {
+                // The count approaches the estimate in steps, because that may be far too high.
+                true if is_merging => {
+                    at_least_estimate(change.released, oldest).min(before + change.released)
+                }
+                true => at_least_estimate(change.released, oldest),
+                false => change.released,
             };
             (bases.bytes, bases.debt) = (bases.bytes + bytes, bases.debt + LOOKUP_WORK + change.work);
             bases.counted.insert((hash, db), (key, bytes));

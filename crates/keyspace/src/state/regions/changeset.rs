@@ -149,6 +149,11 @@ impl Changeset {
         self.header.previous
     }
 
+    /// The cluster version at which it was closed.
+    pub(crate) fn level(&self) -> u16 {
+        self.bytes.first_chunk().map_or(0, |level| u16::from_le_bytes(*level))
+    }
+
     pub(crate) fn body(&self) -> &[u8] {
         &self.bytes[self.body_at..self.bytes.len() - CHECKSUM_BYTES]
     }

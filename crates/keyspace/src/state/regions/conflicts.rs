@@ -12,6 +12,8 @@ use crate::state::key::Key;
 
 /// The most bytes that the list retains. The newest conflict stays in any case.
 const BYTES_MAX: usize = 64 << 20;
+/// From cluster version 8 on, it retains this much for each of `region-conflicts-max`, if that is more.
+const BYTES_PER_CONFLICT: usize = 640;
 /// The size of a conflict without its byte strings.
 const CONFLICT_BYTES: usize = 200;
 
@@ -95,11 +97,13 @@ pub(crate) struct Conflicts {
 }
 
 impl Conflicts {
-    pub(crate) fn add(&mut self, conflict: Conflict) {
+    pub(crate) fn add(&mut self, conflict: Conflict, follows_merge_rules: bool) {
+        let len_max = if follows_merge_rules { self.totals.len_max as usize } else { 0 };
+        let bytes_max = BYTES_MAX.max(len_max.saturating_mul(BYTES_PER_CONFLICT));
         self.totals.count += 1;
         *self.totals.by_cause.entry((conflict.loser.region(), conflict.reason)).or_default() += 1;
         self.restore(conflict);
-        while self.list.len() > 1 && (self.list.len() as u64 > self.totals.len_max || self.bytes > BYTES_MAX)
+        while self.list.len() > 1 && (self.list.len() as u64 > self.totals.len_max || self.bytes > bytes_max)
         {
             self.bytes -= self.list.remove(0).map_or(0, |oldest| oldest.bytes());
         }

@@ -1,7 +1,7 @@
 //! Effects: what a write has done to one key, in a form that any region can run on any value.
 //!
-//! An effect is its operation (1 byte), the key's expiry time after the write, and byte strings as arguments. The highest bit of the
-//! operation is [`CONDITIONAL`].
+//! An effect is its operation (1 byte), the key's expiry time after the write, and byte strings as arguments. The highest bits of the
+//! operation are [`CONDITIONAL`] and [`NOT_REPLAYED`].
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ ops! {
     Del "del" GENERIC,
     /// The whole value, in the snapshot encoding.
     Put "restore" GENERIC,
-    /// Sets or removes the TTL.
+    /// Sets or removes the TTL. From cluster version 8 on, it has the old expiry time for the lost-writes file.
     Ttl "expire" GENERIC,
     IncrBy "incrby" STRING,
     IncrByFloat "incrbyfloat" STRING,
@@ -70,7 +70,7 @@ ops! {
     RTrim "ltrim" LIST,
     /// BEFORE or AFTER, pivot, element.
     LInsert "linsert" LIST,
-    /// Only for homed keys.
+    /// Only cluster version 7 writes it, for homed keys.
     LSet "lset" LIST,
     /// An ID of 16 bytes, then fields and values.
     XAdd "xadd" STREAM,
@@ -83,7 +83,7 @@ ops! {
     XProducer "xadd" STREAM,
     /// The change of the consumer groups.
     XGroups "xgroup" STREAM,
-    /// The change of a job queue.
+    /// The change of a job queue and, from cluster version 8 on, its reverse for the lost-writes file.
     Queue "qset" GENERIC,
     /// Like `Del`, but no client has asked for it. It and the following ones exist from cluster version 8 on.
     Evict "del" GENERIC,
@@ -100,12 +100,15 @@ ops! {
     Cap "ltrim" LIST,
     /// The number of removed elements, negative from the back, and the element.
     LRem "lrem" LIST,
-    /// LSET of a shared list: the index, the new element, the old one, and the length.
+    /// LSET: the index, the new element, the old one, and the length.
     LReplace "lset" LIST,
 }
 
 /// The write depends on what it has read, so it conflicts with a concurrent write even if their effects are equal (R207).
 pub(crate) const CONDITIONAL: u8 = 0x80;
+/// The lost-writes file omits the effect.
+pub(crate) const NOT_REPLAYED: u8 = 0x40;
+const _: () = assert!(OPS.len() <= NOT_REPLAYED as usize);
 
 impl Op {
     /// Whether it leaves nothing of the earlier value.
@@ -164,7 +167,7 @@ pub(crate) fn dump(value: &Value) -> Option<Vec<u8>> {
 
 impl Effect {
     fn row(&self) -> &'static (Op, &'static str, NotifyFlags) {
-        let code = self.bytes.as_bytes().first().map_or(0, |code| code & !CONDITIONAL);
+        let code = self.bytes.as_bytes().first().map_or(0, |code| code & !(CONDITIONAL | NOT_REPLAYED));
         OPS.get(usize::from(code)).unwrap_or(&OPS[0])
     }
 
@@ -180,6 +183,23 @@ impl Effect {
             self.op() == earlier.op() && self.bytes.as_bytes().get(1..) == earlier.bytes.as_bytes().get(1..)
         };
         !self.saw(earlier) && (self.is_conditional() || !is_equal())
+    }
+
+    /// Whether both set a TTL with the same end, or this one ends later without a duration that is over a second longer.
+    pub(crate) fn refreshes(&self, earlier: &Self) -> bool {
+        let [new_ms, old_ms] = match (self.op(), earlier.op()) {
+            (Op::Ttl, Op::Ttl) => [self, earlier].map(|effect| effect.parse().0),
+            (Op::MemberTtl, Op::MemberTtl) => [self, earlier].map(|effect| number(&effect.parse().1, 2)),
+            _ => return false,
+        };
+        new_ms == old_ms
+            || (1..=new_ms).contains(&old_ms)
+                && new_ms - old_ms <= self.time_ms.saturating_sub(earlier.time_ms) + 1000
+    }
+
+    /// See [`NOT_REPLAYED`].
+    pub(crate) fn is_replayed(&self) -> bool {
+        self.bytes.as_bytes().first().is_some_and(|code| code & NOT_REPLAYED == 0)
     }
 
     pub(crate) fn op(&self) -> Op {

@@ -11,11 +11,12 @@ use quorate_inject::{Bug, is_injected};
 use quorate_memory::size;
 use smallvec::SmallVec;
 
+use super::Target;
 use super::bases::Bases;
 use super::conflicts::Conflicts;
 use super::effect::Effect;
-use super::marks::Marks;
-use super::progress::Progress;
+use super::marks::{Mark, Marks, MemberMarks};
+use super::progress::{LAG_MAX_MS, Progress};
 use super::run::{Stored, expire, run};
 use crate::state::key::Key;
 use crate::state::keyspace::is_past;
@@ -32,6 +33,12 @@ const EFFECT_BYTES: u64 = 128;
 pub(crate) const HISTORY_BYTES: usize = 200;
 /// A rebuild remembers for this long that a key was deleted which did not exist at the checkpoint.
 const DELETION_MS: u64 = 10_000;
+/// More marks than this are freed lazily.
+const FREED_MARKS_MAX: usize = 256;
+/// See [`KeyHistory::defers_fold`]: the most effects, and the size of each.
+const DEFERRED_MAX: (usize, u64) = (4, 4096);
+/// In a sweep, dropping the marks of a member costs as much as visiting this many keys.
+const KEYS_PER_MARK: u64 = 2;
 
 /// A key with its database and its hash.
 #[derive(Clone, Copy)]
@@ -57,6 +64,9 @@ pub(crate) struct Fold<'a> {
     pub(super) conflicts: &'a mut Conflicts,
     /// See [`super::Regions::follows_merge_rules`].
     pub(super) follows_merge_rules: bool,
+    pub(super) target: Target,
+    /// The number of members whose stable marks may still be dropped.
+    marks_budget: u64,
     bases: &'a mut Bases,
     /// The number and the bytes of the effects that were added, and the bytes of those that were folded.
     added: (u64, u64),
@@ -70,12 +80,28 @@ impl<'a> Fold<'a> {
         conflicts: &'a mut Conflicts,
         bases: &'a mut Bases,
         follows_merge_rules: bool,
+        target: Target,
     ) -> Self {
-        Self { progress, rules, conflicts, follows_merge_rules, bases, added: (0, 0), folded_bytes: 0 }
+        Self {
+            progress,
+            rules,
+            conflicts,
+            follows_merge_rules,
+            target,
+            marks_budget: if follows_merge_rules { 0 } else { u64::MAX },
+            bases,
+            added: (0, 0),
+            folded_bytes: 0,
+        }
     }
 
-    pub(super) fn discard(&mut self, stored: Option<Stored>) {
-        self.bases.garbage.extend(stored.map(|stored| stored.value).filter(is_large));
+    pub(super) fn discard(&mut self, stored: Option<Stored>, marks: Option<Box<MemberMarks>>) {
+        if let Some(stored) = stored.filter(|stored| is_large(&stored.value)) {
+            self.bases.garbage.push(stored.value);
+        }
+        if let Some(marks) = marks.filter(|marks| marks.len() > FREED_MARKS_MAX) {
+            self.bases.dropped_marks.push(*marks);
+        }
     }
 }
 
@@ -135,6 +161,12 @@ impl KeyHistory {
         self.base_bytes.is_none()
     }
 
+    /// Whether it may take long to free.
+    pub(super) fn is_large(&self) -> bool {
+        self.has_large_base()
+            || self.marks.as_ref().is_some_and(|marks| marks.member_count() > FREED_MARKS_MAX)
+    }
+
     /// The memory without the effects and the base.
     pub(crate) fn metadata_bytes(&self) -> usize {
         HISTORY_BYTES + self.key.heap_bytes() + self.marks.as_ref().map_or(0, |marks| marks.bytes())
@@ -147,7 +179,9 @@ impl KeyHistory {
 
     /// Appends an effect that the value of the clients already has, or that [`Self::lag`] accounts for.
     pub(crate) fn push(&mut self, effect: Effect, fold: &mut Fold<'_>) {
-        if self.effects.first().is_some_and(|first| first.time_ms < fold.progress.point_ms) {
+        if self.effects.first().is_some_and(|first| first.time_ms < fold.progress.point_ms)
+            && !self.defers_fold(fold, &effect)
+        {
             self.fold(fold);
         }
         fold.added = (fold.added.0 + 1, fold.added.1 + bytes_of(&effect));
@@ -232,7 +266,6 @@ impl KeyHistory {
     }
 
     fn fold(&mut self, fold: &mut Fold<'_>) {
-        // Whether a sweep looks for stable marks depends on the replica's history, so that must not reorder the effects.
         if self.has_foldable(fold.progress) {
             self.sort();
         }
@@ -248,7 +281,9 @@ impl KeyHistory {
         self.effects = effects;
         self.measure_base();
         if let Some(marks) = &mut self.marks {
-            marks.drop_stable(&fold.progress.stable);
+            // Marks must go faster than they come.
+            fold.marks_budget = fold.marks_budget.saturating_add(2 * count as u64);
+            marks.drop_stable(&fold.progress.stable, &mut fold.marks_budget);
         }
         self.marks.take_if(|marks| marks.is_empty());
     }
@@ -265,8 +300,8 @@ impl KeyHistory {
         let is_over = |effect: &Effect| {
             effect.time_ms < progress.point_ms
                 && effect.region() == self.effects[0].region()
+                && (effect.is_in(&progress.stable) || is_injected(Bug::UnseenHistoryDropped))
                 && effect.op().is_whole()
-                && effect.is_in(&progress.stable)
         };
         self.is_base_obsolete(progress) && self.effects.iter().all(is_over)
     }
@@ -284,7 +319,8 @@ impl KeyHistory {
                 (Some(base), marks) => is_past(base.expiry_ms, point_ms) && (marks.is_none() || is_new()),
                 (None, None) => true,
                 (None, Some(marks)) => {
-                    marks.iter().all(|mark| mark.last.time_ms + DELETION_MS < point_ms) && is_new()
+                    let is_old = |mark: &Mark| mark.last.time_ms + DELETION_MS < point_ms;
+                    marks.of_key().iter().all(is_old) && is_new() && marks.of_members(0).all(is_old)
                 }
             }
     }
@@ -293,9 +329,27 @@ impl KeyHistory {
         self.effects.iter().any(|effect| effect.time_ms < progress.point_ms)
     }
 
-    fn needs_fold(&self, progress: &Progress) -> bool {
-        self.has_foldable(progress)
-            || self.marks.as_ref().is_some_and(|marks| marks.may_have_stable(&progress.stable))
+    /// Whether it has only a few recent effects of the region of `last`, which not all regions have seen yet. Such a history usually
+    /// becomes obsolete, and then never needs a new base or a mark.
+    fn defers_fold(&self, fold: &Fold<'_>, last: &Effect) -> bool {
+        let (count_max, bytes_max) = DEFERRED_MAX;
+        let may_wait = |effect: &Effect| {
+            effect.time_ms + LAG_MAX_MS > fold.progress.point_ms
+                && bytes_of(effect) <= bytes_max
+                && effect.region() == last.region()
+        };
+        fold.follows_merge_rules
+            && fold.target == Target::Live
+            && self.marks.is_none()
+            && self.effects.len() <= count_max
+            && self.effects.iter().all(may_wait)
+            && !last.is_in(&fold.progress.stable)
+    }
+
+    fn needs_fold(&self, fold: &Fold<'_>) -> bool {
+        self.has_foldable(fold.progress)
+            && self.effects.last().is_some_and(|last| !self.defers_fold(fold, last))
+            || self.marks.as_ref().is_some_and(|marks| marks.has_stable(&fold.progress.stable))
     }
 }
 
@@ -454,11 +508,12 @@ impl Histories {
         is_obsolete: impl Fn(u64, &KeyHistory) -> bool,
         mut dropped: impl FnMut(KeyId<'_>),
     ) {
-        let (mut budget, progress) = (keys_min + 2 * std::mem::take(&mut self.sweep.1), fold.progress);
+        let mut budget = keys_min + 2 * std::mem::take(&mut self.sweep.1);
+        fold.marks_budget = fold.marks_budget.max(budget / KEYS_PER_MARK);
         let (count, first) = (self.buckets.len(), self.buckets_of(self.sweep.0));
         for at in (first.start..count).chain(0..first.start) {
             if at & (first.len() - 1) == 0 {
-                if budget == 0 || self.len == 0 {
+                if budget == 0 || fold.marks_budget == 0 || self.len == 0 {
                     break;
                 }
                 self.sweep.0 = (self.sweep.0 + 1) % RANGES;
@@ -466,15 +521,12 @@ impl Histories {
             let slot = &mut self.buckets[at];
             let Some(bucket) = slot else { continue };
             budget = budget.saturating_sub(bucket.len() as u64);
-            if !bucket
-                .iter()
-                .any(|(hash, history)| history.needs_fold(progress) || is_obsolete(*hash, history))
-            {
+            if !bucket.iter().any(|(hash, history)| history.needs_fold(fold) || is_obsolete(*hash, history)) {
                 continue;
             }
             Arc::make_mut(bucket).retain_mut(|(hash, history)| {
                 self.other_bytes -= history.bytes();
-                if !is_obsolete(*hash, history) && history.needs_fold(progress) {
+                if !is_obsolete(*hash, history) && history.needs_fold(fold) {
                     fold.bases.note(*hash, history);
                     Arc::make_mut(history).fold(fold);
                     fold.bases.note(*hash, history);
@@ -485,7 +537,9 @@ impl Histories {
                 }
                 fold.folded_bytes += history.effects.iter().map(bytes_of).sum::<u64>();
                 fold.bases.note(*hash, history);
-                fold.discard(Arc::get_mut(history).and_then(|history| history.base.take()));
+                if let Some(history) = Arc::get_mut(history) {
+                    fold.discard(history.base.take(), history.marks.take().and_then(|marks| marks.members));
+                }
                 dropped(history.id(*hash));
                 self.len -= 1;
                 false

@@ -4,7 +4,9 @@ use quorate_data::encodings::EncodingRules;
 use quorate_data::number::{I64_TEXT_BYTES_MAX, format_f64};
 use quorate_data::value::{Parts, Value};
 use quorate_inject::{Bug, is_injected};
+use smallvec::SmallVec;
 
+use super::Target;
 use super::conflicts::{Conflict, Conflicts, LostValue, Reason};
 use super::effect::{Effect, Op, dump, number};
 use super::history::{Fold, KeyHistory};
@@ -14,7 +16,7 @@ use crate::state::key::Key;
 
 /// A conflict keeps an overwritten collection of up to this many fields and bytes.
 const LOST_COLLECTION_MAX: (usize, usize) = (4096, 1 << 20);
-/// Beyond this many members with marks, the removal of a member that is missing or was just written leaves none. A collection whose
+/// Beyond this many marks of members in a rebuild, a removal leaves none if no other region has seen its member. A collection whose
 /// members come and go would otherwise grow with the writes of a partition.
 const MARKED_MEMBERS_MAX: usize = 4096;
 
@@ -25,6 +27,7 @@ struct Judge<'a> {
     effect: &'a Effect,
     rules: &'a EncodingRules,
     conflicts: &'a mut Conflicts,
+    follows_merge_rules: bool,
 }
 
 impl Judge<'_> {
@@ -37,7 +40,8 @@ impl Judge<'_> {
         let (db, key, winner) = (self.db, self.key.clone(), loser.map(|_| self.effect.clone()));
         let (loser, writes) = loser.map_or((self.effect.clone(), 1), |mark| (mark.last.clone(), mark.writes));
         if !is_unlisted {
-            self.conflicts.add(Conflict { db, key, reason, loser, writes, value, winner });
+            self.conflicts
+                .add(Conflict { db, key, reason, loser, writes, value, winner }, self.follows_merge_rules);
         }
     }
 
@@ -45,6 +49,7 @@ impl Judge<'_> {
     fn overwritten(&mut self, mark: &Mark, value: Option<&Value>) {
         let lost = match value {
             _ if !self.effect.contests(&mark.last) => None,
+            _ if self.follows_merge_rules && self.effect.refreshes(&mark.last) => None,
             _ if mark.is_removal() => (!only_removes(self.effect.op())).then_some(LostValue::None),
             value => value.and_then(|value| lost_value(&mark.last, value, self.rules)),
         };
@@ -56,14 +61,22 @@ impl Judge<'_> {
     /// Lists the writes of a whole value of which the effect replaces a member or some bits.
     fn overwritten_in_part(&mut self, marks: &Marks, place: &Place<'_>, value: &Value) {
         let effect = self.effect;
-        let is_part = match place {
-            Place::Member(member) => effect.op() != Op::MemberTtl && marks.of_member(member).is_empty(),
+        let keeps_value = |mark: &Mark| {
+            mark.created_in == 0 && (mark.last.op() == Op::MemberTtl || !replaces(mark.last.op()))
+        };
+        let is_part = || match place {
+            Place::Member(member) => {
+                effect.op() != Op::MemberTtl && marks.of_member(member).into_iter().all(keeps_value)
+            }
             Place::Bits(_) => true,
             Place::Value | Place::Ttl => false,
         };
-        for mark in marks.of_value().filter(|mark| is_part && !effect.saw(&mark.last)) {
-            let is_equal = |lost: &LostValue| match lost {
-                LostValue::Text(old) => effect.op() == Op::SAdd || effect.parse().1.get(1) == Some(&&old[..]),
+        for mark in marks.of_value().filter(|mark| !effect.saw(&mark.last) && is_part()) {
+            let is_equal = |lost: &LostValue| match (lost, &effect.parse().1[..]) {
+                (LostValue::Text(old), args @ [member, new, _]) => {
+                    (effect.op() == Op::SAdd || new == old)
+                        && value.expiry_of(member).unwrap_or(0) == number(args, 2)
+                }
                 _ => false,
             };
             // A write such as ZADD XX relies on a member that the whole value has removed.
@@ -90,7 +103,7 @@ impl Judge<'_> {
             (Op::MemberTtl, Place::Member(member)) => {
                 let is_shorter =
                     |mark: &&Mark| until(number(args, 2)) < until(number(&mark.last.parse().1, 2));
-                marks.of_member(member).iter().filter(is_shorter).for_each(&mut shortened);
+                marks.of_member(member).into_iter().filter(is_shorter).for_each(&mut shortened);
             }
             _ => {}
         }
@@ -114,13 +127,13 @@ impl KeyHistory {
         }
         let of_member = match (place, &self.base) {
             (Place::Member(member), base) if !has_member(base.as_ref(), args, rules) => {
-                marks.map_or(&[][..], |marks| marks.of_member(member))
+                marks.map(|marks| marks.of_member(member)).unwrap_or_default()
             }
-            (_, None) => &[],
+            (_, None) => SmallVec::new(),
             _ => return false,
         };
         let of_key = marks.into_iter().flat_map(Marks::of_key).filter(|_| sets_ttl || self.base.is_none());
-        let mut all = of_key.chain(of_member.iter().filter(|_| sets_ttl || !replaces(op)));
+        let mut all = of_key.chain(of_member.iter().copied().filter(|_| sets_ttl || !replaces(op)));
         match sets_ttl {
             true => has_expired && self.base.is_none() || !all.any(Mark::is_removal),
             false => all.any(|mark| {
@@ -130,37 +143,59 @@ impl KeyHistory {
         }
     }
 
+    /// [`Mark::created_in`] for an effect on a member. It is 0 if another region has written the member too.
+    fn created_in(&self, effect: &Effect, member: &[u8], rules: &EncodingRules) -> u64 {
+        let marks = self.marks.as_ref().map(|marks| marks.of_member(member)).unwrap_or_default();
+        let of_own = |mark: &Mark| if mark.last.region() == effect.region() { mark.created_in } else { 0 };
+        marks.into_iter().map(of_own).min().unwrap_or_else(|| {
+            let is_new =
+                !has_member(self.base.as_ref(), &[member], rules) || is_injected(Bug::KnownMemberCountsAsNew);
+            if is_new { effect.origin.number } else { 0 }
+        })
+    }
+
     /// See the module.
     pub(super) fn fold_one(&mut self, effect: Effect, fold: &mut Fold<'_>) {
         let (rules, marks_deletions) = (fold.rules, fold.follows_merge_rules);
         let has_expired = expire(&mut self.base, effect.time_ms, rules);
         let (op, (expiry_ms, args)) = (effect.op(), effect.parse());
         let place = Place::of(op, &args);
-        let mut judge =
-            Judge { db: self.db, key: &self.key, effect: &effect, rules, conflicts: fold.conflicts };
+        let mut judge = Judge {
+            db: self.db,
+            key: &self.key,
+            effect: &effect,
+            rules,
+            conflicts: fold.conflicts,
+            follows_merge_rules: marks_deletions,
+        };
+        let created_in = match place {
+            Place::Member(member) if marks_deletions => self.created_in(&effect, member, rules),
+            _ => 0,
+        };
         let is_transient = |marks: &Marks| {
-            marks.member_count() > MARKED_MEMBERS_MAX
-                && matches!(place, Place::Member(member)
-                    if !marks.of_member(member).is_empty() || !has_member(self.base.as_ref(), &args, rules))
+            fold.target == Target::Rebuild
+                && marks.member_count() > MARKED_MEMBERS_MAX
+                && created_in > fold.progress.seen_by_any(effect.region())
         };
         let marks_deletion = marks_deletions
             && (op.is_deletion() && !self.marks.as_deref().is_some_and(is_transient) || removes_elements(op));
         let is_too_late = marks_deletions && self.is_too_late(&effect, &place, &args, has_expired, rules);
+        let mut dropped = None;
         match (&self.base, &mut self.marks) {
             (Some(Stored { value, .. }), Some(marks)) if fits(op, value) => {
                 if replaces(op) {
                     if marks_deletions {
                         judge.overwritten_in_part(marks, &place, value);
                     }
-                    marks.replace(op, &place, |mark| judge.overwritten(mark, Some(value)));
+                    dropped = marks.replace(&effect, &place, |mark| judge.overwritten(mark, Some(value)));
                 }
                 judge.shortened(marks, &place, expiry_ms, &args);
             }
             (None, Some(marks)) if marks_deletions && !has_expired => match op {
-                Op::Put => marks.replace(op, &place, |mark| judge.overwritten(mark, None)),
+                Op::Put => dropped = marks.replace(&effect, &place, |mark| judge.overwritten(mark, None)),
                 _ => marks.keep_deletions(),
             },
-            (None, marks) => *marks = None,
+            (None, marks) => dropped = marks.take().and_then(|marks| marks.members),
             _ => {}
         }
         let existed = self.base.is_some();
@@ -187,9 +222,9 @@ impl KeyHistory {
             written.map(|base| until(base.expiry_ms)).or((marks_deletion && is_done).then_some(0))
         {
             drop(args);
-            self.marks.get_or_insert_default().add(Mark { last: effect, writes: 1, until_ms });
+            self.marks.get_or_insert_default().add(Mark { last: effect, writes: 1, until_ms, created_in });
         }
-        fold.discard(old);
+        fold.discard(old, dropped);
     }
 }
 

@@ -44,7 +44,8 @@ use bases::Bases;
 use changeset::{Changeset, Vector};
 use conflicts::Conflicts;
 use effect::{Effect, Origin};
-use history::{Fold, Histories, KeyHistory, KeyId};
+use history::{Fold, Histories, KeyHistory, KeyId, Lag};
+use note::PendingNotes;
 use progress::Progress;
 use recorder::Recorder;
 use run::Stored;
@@ -171,6 +172,8 @@ pub(crate) struct MergeState {
     pub(crate) progress: Progress,
     pub(crate) keys: Histories,
     pub(crate) buffers: Buffers,
+    /// Only in a rebuild.
+    pub(crate) notes: PendingNotes,
 }
 
 /// The bytes of changesets that a [`MergeState`] has received and not used yet.
@@ -232,16 +235,29 @@ impl Regions {
             (_, rebuild) => (&mut self.live, rebuild.as_mut()),
         };
         let checkpoint = self.checkpoint.as_mut().filter(|_| !is_injected(Bug::CheckpointMissesKeys));
+        let drops_keys = self.follows_merge_rules && !is_injected(Bug::DroppedKeyStaysOutdated);
         let create = || {
             let history = Arc::new(KeyHistory::new(id).with_base(at_rest()));
-            checkpoint
-                .into_iter()
-                .chain(other)
-                .for_each(|state| state.keys.insert_if_absent(id.hash, &history));
-            history
+            // The rebuild may have dropped a history of this key that had effects which clients lack.
+            let in_rebuild = || {
+                let mut history = history.clone();
+                if drops_keys && history.base.is_none() {
+                    Arc::make_mut(&mut history).lag = Lag::Replay;
+                }
+                history
+            };
+            checkpoint.into_iter().for_each(|state| state.keys.insert_if_absent(id.hash, &history));
+            other.into_iter().for_each(|state| state.keys.insert_if_absent(id.hash, &in_rebuild()));
+            if target == Target::Rebuild { in_rebuild() } else { history }
         };
-        let mut fold =
-            Fold::new(&state.progress, rules, &mut self.conflicts, &mut self.bases, self.follows_merge_rules);
+        let mut fold = Fold::new(
+            &state.progress,
+            rules,
+            &mut self.conflicts,
+            &mut self.bases,
+            self.follows_merge_rules,
+            target,
+        );
         state.keys.change(id, create, &mut fold, change)
     }
 
@@ -285,6 +301,7 @@ impl Regions {
     pub fn retained_bytes(&self) -> usize {
         let others =
             self.checkpoint.iter().chain(&self.rebuild).filter(|_| !is_injected(Bug::CheckpointCountsAsData));
-        others.chain([&self.live]).map(|state| state.keys.bytes()).sum::<usize>() + self.bases.bytes
+        others.chain([&self.live]).map(|state| state.keys.bytes() + state.notes.bytes).sum::<usize>()
+            + self.bases.bytes
     }
 }

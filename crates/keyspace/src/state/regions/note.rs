@@ -2,13 +2,21 @@
 //!
 //! A note has the place of an effect in the body, with the database [`NOTE_DB`] and an empty key.
 
+use std::collections::BTreeMap;
+
+use quorate_data::small_bytes::SmallBytes;
+use quorate_data::tree::Tree;
 use quorate_data::varint::{put_bytes, put_varint};
 use serde::{Deserialize, Serialize};
 
-use super::changeset::to_bytes;
+use super::changeset::{from_bytes, to_bytes};
+use crate::state::fork_retries::WINDOW;
+use crate::state::once_sessions::BYTES_MAX;
 
 /// No cluster has this many databases.
 pub(crate) const NOTE_DB: usize = 1 << 16;
+/// The approximate memory of a pending result without its bytes.
+const RESULT_BYTES: usize = 96;
 
 /// See the module.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -21,6 +29,10 @@ pub(crate) enum Note {
     Request,
     /// The setting of a capture, or its end.
     Capture { name: String, value: Option<Vec<u8>> },
+    /// The next effects are those of the job with this database, queue and number, or of none.
+    Job(Option<(usize, Vec<u8>, u64)>),
+    /// A command with its database, which the lost-writes file has in place of its effects.
+    Command(usize, Vec<Vec<u8>>),
 }
 
 /// A ONCE request and its result.
@@ -37,5 +49,59 @@ impl Note {
     pub(crate) fn put(&self, out: &mut Vec<u8>) {
         [NOTE_DB as u64, 0, 0].into_iter().for_each(|number| put_varint(out, number));
         put_bytes(out, &to_bytes(self));
+    }
+}
+
+/// The notes that a rebuild has received. They take effect with its keys, because a takeover may still make them void (R208).
+#[derive(Clone, Debug, Default)]
+pub(crate) struct PendingNotes {
+    /// Encoded, and sorted by session and sequence number.
+    results: Tree<((u64, u64), SmallBytes)>,
+    captures: BTreeMap<String, SmallBytes>,
+    /// The approximate memory of the results.
+    pub(crate) bytes: usize,
+}
+
+impl PendingNotes {
+    /// Takes an encoded note. Unless it `is_new`, it has already taken effect. Of each session, one window of results stays.
+    pub(crate) fn add(&mut self, bytes: &[u8], is_new: bool) {
+        match from_bytes(bytes) {
+            Ok(Note::Capture { name, .. }) if is_new => {
+                _ = self.captures.insert(name, SmallBytes::new(bytes))
+            }
+            Ok(Note::Capture { name, .. }) => _ = self.captures.remove(&name),
+            Ok(Note::Session { token, request: Some(Executed { n, .. }), .. }) if is_new => {
+                let at = self.results.position(|(id, _)| *id <= (token, n));
+                self.results.insert(at, ((token, n), SmallBytes::new(bytes)));
+                self.bytes += RESULT_BYTES + bytes.len();
+                let last = self.results.get(self.results.position(|(id, _)| id.0 <= token) - 1);
+                let newest = last.map_or(n, |(id, _)| id.1);
+                self.drop_results(token, |other| other.saturating_add(WINDOW) <= newest);
+            }
+            _ => {}
+        }
+    }
+
+    /// Drops the first results of a session, while `is_old` accepts their numbers.
+    fn drop_results(&mut self, token: u64, is_old: impl Fn(u64) -> bool) {
+        let first = self.results.position(|(id, _)| id.0 < token);
+        while let Some((_, note)) = self.results.get(first).filter(|(id, _)| id.0 == token && is_old(id.1)) {
+            self.bytes -= RESULT_BYTES + note.as_bytes().len();
+            self.results.remove(first);
+        }
+    }
+
+    /// Beyond the memory limit of sessions, drops the oldest one and returns it. The caller must end it.
+    pub(crate) fn drop_excess(&mut self) -> Option<u64> {
+        let ((token, _), _) = *self.results.get(0).filter(|_| self.bytes > BYTES_MAX)?;
+        self.drop_results(token, |_| true);
+        Some(token)
+    }
+
+    /// The encoded notes from a position on.
+    pub(crate) fn iter_from(&self, at: usize) -> impl Iterator<Item = &[u8]> {
+        let count = self.results.len();
+        let results = self.results.range(at.min(count)..count).map(|(_, note)| note);
+        results.chain(self.captures.values().skip(at.saturating_sub(count))).map(SmallBytes::as_bytes)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_data::level::{behaviour, is_known};
 use quorate_inject::{Bug, is_injected};
 use serde::{Deserialize, Serialize};
 
@@ -9,7 +10,12 @@ use super::changeset::{Changeset, Header, Vector, number_in};
 use super::table::{RegionId, Table};
 
 /// A region is detached only if it lags by more than this.
-const LAG_MAX_MS: u64 = 2000;
+pub(super) const LAG_MAX_MS: u64 = 2000;
+/// An idle region closes a changeset every second. A longer interval than this is a pause.
+const PAUSE_MS: u64 = 1200;
+/// This many pauses of each region are remembered. Those below `LONG_PAUSE_MS` go first.
+const PAUSES_MAX: usize = 64;
+const LONG_PAUSE_MS: u64 = 10_000;
 
 /// Whether the fold point waits for a region.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -31,6 +37,44 @@ pub(crate) struct Peer {
     pub(crate) last: Header,
     /// The number and checksum of its last changeset or part.
     pub(crate) received: (u64, u64),
+    /// From cluster version 8 on. A snapshot has them in an item of their own.
+    #[serde(skip)]
+    pub(crate) pauses: Vec<Pause>,
+}
+
+/// The first changeset after a time without any. A rollback leaves such a pause, which covers the changesets that it has lost (R206).
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) struct Pause {
+    number: u64,
+    closed_ms: u64,
+    length_ms: u64,
+}
+
+impl Peer {
+    /// Whether a changeset with this number and closing time belongs to another history of the region. Closing times never decrease.
+    pub(crate) fn contradicts(&self, (number, closed_ms): (u64, u64)) -> bool {
+        let pauses = self.pauses.iter().filter(|_| !is_injected(Bug::PausesIgnored));
+        let ends = |pause: &Pause| {
+            [(pause.number - 1, pause.closed_ms - pause.length_ms), (pause.number, pause.closed_ms)]
+        };
+        let mut known = pauses.flat_map(ends).chain([(self.last.number, self.last.closed_ms)]);
+        number.min(self.last.number) > 0
+            && known.any(|(at, ms)| at <= number && ms > closed_ms || at >= number && ms < closed_ms)
+    }
+
+    /// Called with the header of the next whole changeset.
+    fn note_pause(&mut self, next: &Header) {
+        let length_ms = next.closed_ms.saturating_sub(self.last.closed_ms);
+        if length_ms > PAUSE_MS {
+            if self.pauses.len() >= PAUSES_MAX {
+                self.pauses.remove(
+                    self.pauses.iter().position(|pause| pause.length_ms < LONG_PAUSE_MS).unwrap_or(0),
+                );
+            }
+            let (number, closed_ms) = (self.last.number + 1, next.closed_ms);
+            self.pauses.push(Pause { number, closed_ms, length_ms });
+        }
+    }
 }
 
 /// The applied changesets of all regions that are or were members.
@@ -58,6 +102,12 @@ impl Progress {
         self.peers.get(&region).map_or(0, |peer| peer.last.number)
     }
 
+    /// The last changeset of a region that any other one is known to have applied.
+    pub(crate) fn seen_by_any(&self, region: RegionId) -> u64 {
+        let others = self.peers.iter().filter(|(other, _)| **other != region);
+        others.map(|(_, peer)| number_in(&peer.last.seen, region)).max().unwrap_or(0)
+    }
+
     pub(crate) fn is(&self, region: RegionId, presence: Presence) -> bool {
         self.peers.get(&region).is_some_and(|peer| peer.presence == presence)
     }
@@ -78,6 +128,9 @@ impl Progress {
         let Some(peer) = self.peers.get_mut(&changeset.region()) else { return };
         peer.received = (changeset.number(), changeset.checksum());
         if !changeset.header.is_partial {
+            if is_known(changeset.level()) && behaviour(changeset.level()).follows_merge_rules {
+                peer.note_pause(&changeset.header);
+            }
             peer.last.clone_from(&changeset.header);
         }
     }
@@ -97,6 +150,7 @@ impl Progress {
                     presence: Presence::Attached,
                     last,
                     received: (0, member.cluster),
+                    pauses: Vec::new(),
                 }
             });
         }

@@ -202,7 +202,7 @@ fn on_string(op: Op, args: &[&[u8]], string: &mut Str, rules: &EncodingRules) ->
 fn on_member(op: Op, args: &[&[u8]], value: &mut Value, rules: &EncodingRules) -> Option<()> {
     let (member, operand) = (*args.first()?, args.get(1).copied().unwrap_or_default());
     let is_increment = matches!(op, Op::HIncrBy | Op::HIncrByFloat | Op::ZIncrBy);
-    let keeps_ttl = is_increment && value.has_member(rules, member);
+    let keeps_ttl = (is_increment || matches!(op, Op::ZMax | Op::ZMin)) && value.has_member(rules, member);
     match (op, &mut *value) {
         (Op::HSet, Value::Hash(hash)) => _ = hash.set(rules, member, operand),
         (Op::HIncrBy, Value::Hash(hash)) => {

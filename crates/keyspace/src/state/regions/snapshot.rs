@@ -5,8 +5,10 @@
 //! | `CORE` | the [`Core`](super::Core) and the totals of the conflicts |
 //! | `INSTALLING` | [`Regions::installing`], if that is set. From cluster version 8 on |
 //! | `STATE` | which merge state follows, its progress, its buffers and its sweep |
+//! | `MARKS` | marks of members of the next history. From cluster version 8 on; before, they are in its `KEY` |
 //! | `KEY` | one history of that state, with the type of its base and, if that is small, its fields |
 //! | `FIELDS` | further fields of that base |
+//! | `PAUSES`, `NOTE` | the pauses of one region in that state; one of its pending notes. From cluster version 8 on |
 //! | `CONFLICT` | one conflict |
 
 use std::sync::Arc;
@@ -21,7 +23,7 @@ use quorate_data::varint::{DecodeError, put_bytes, put_varint, take_array, take_
 use super::changeset::{from_bytes, to_bytes};
 use super::conflicts::Conflict;
 use super::effect::{Effect, Origin};
-use super::history::{Histories, KeyHistory, KeyId, RANGES};
+use super::history::{Bucket, Histories, KeyHistory, KeyId, RANGES};
 use super::marks::{Mark, Marks};
 use super::run::Stored;
 use super::{MergeState, Regions};
@@ -34,6 +36,9 @@ const KEY: u8 = 2;
 const FIELDS: u8 = 3;
 const CONFLICT: u8 = 4;
 const INSTALLING: u8 = 5;
+const MARKS: u8 = 6;
+const PAUSES: u8 = 7;
+const NOTE: u8 = 8;
 
 /// The approximate size of a slice.
 const SLICE_BYTES: usize = 32 << 10;
@@ -73,20 +78,38 @@ pub(crate) struct Writer {
     has_begun: bool,
     /// The next merge state, and whether its `STATE` item is written.
     state: (usize, bool),
-    /// The next bucket, the next history in it, and the next field of that history's base.
-    next: (usize, usize, Option<usize>),
+    next: Cursor,
 }
+
+/// The next bucket, the next history in it, and the next mark and field of that history.
+#[derive(Debug, Default)]
+struct Cursor {
+    bucket: usize,
+    at: usize,
+    mark: usize,
+    field: Option<usize>,
+    /// The next pending note.
+    note: usize,
+}
+
+/// The buckets that a [`Writer`] no longer needs, and that may be too large to free at once.
+pub(crate) type Written = Vec<Option<Arc<Bucket>>>;
 
 impl Writer {
     pub(crate) fn new(regions: &Regions) -> Self {
-        Self { regions: Box::new(regions.clone()), has_begun: false, state: (0, false), next: (0, 0, None) }
+        Self {
+            regions: Box::new(regions.clone()),
+            has_begun: false,
+            state: (0, false),
+            next: Cursor::default(),
+        }
     }
 
     /// The next bytes. Empty at the end.
-    pub(crate) fn slice(&mut self) -> Vec<u8> {
+    pub(crate) fn slice(&mut self, written: &mut Written) -> Vec<u8> {
         let (mut out, mut body) = (Vec::new(), Vec::new());
         while out.len() < SLICE_BYTES
-            && let Some(kind) = self.next_item(&mut body)
+            && let Some(kind) = self.next_item(&mut body, written)
         {
             put_item(&mut out, kind, &body);
             body.clear();
@@ -94,12 +117,13 @@ impl Writer {
         out
     }
 
-    fn next_item(&mut self, body: &mut Vec<u8>) -> Option<u8> {
+    fn next_item(&mut self, body: &mut Vec<u8>, written: &mut Written) -> Option<u8> {
         if let Some(bucket) = self.regions.installing.take_if(|_| self.has_begun) {
             *body = to_bytes(&bucket);
             return Some(INSTALLING);
         }
-        let Regions { core, live, checkpoint, rebuild, conflicts, .. } = &mut *self.regions;
+        let Regions { core, live, checkpoint, rebuild, conflicts, follows_merge_rules, .. } =
+            &mut *self.regions;
         if !std::mem::replace(&mut self.has_begun, true) {
             *body = to_bytes(&(core, &conflicts.totals));
             return Some(CORE);
@@ -112,11 +136,24 @@ impl Writer {
                     *body = to_bytes(&(self.state.0, &state.progress, &state.buffers, state.keys.sweep));
                     return Some(STATE);
                 }
-                if let Some(kind) = next_of_keys(&mut state.keys, &mut self.next, body) {
+                if let Some(kind) =
+                    next_of_keys(&mut state.keys, &mut self.next, *follows_merge_rules, body, written)
+                {
                     return Some(kind);
                 }
+                if let Some((region, peer)) =
+                    state.progress.peers.iter_mut().find(|(_, peer)| !peer.pauses.is_empty())
+                {
+                    *body = to_bytes(&(region, std::mem::take(&mut peer.pauses)));
+                    return Some(PAUSES);
+                }
+                if let Some(note) = state.notes.iter_from(self.next.note).next() {
+                    body.extend_from_slice(note);
+                    self.next.note += 1;
+                    return Some(NOTE);
+                }
             }
-            (self.state, self.next) = ((self.state.0 + 1, false), (0, 0, None));
+            (self.state, self.next) = ((self.state.0 + 1, false), Cursor::default());
         }
         put_conflict(body, conflicts.list.get(0)?);
         conflicts.list.remove(0);
@@ -127,20 +164,37 @@ impl Writer {
 /// Releases each bucket that is written. Millions of histories that only this clone still has would take a second to free at the end.
 fn next_of_keys(
     keys: &mut Histories,
-    (bucket, at, field): &mut (usize, usize, Option<usize>),
+    Cursor { bucket, at, mark, field, .. }: &mut Cursor,
+    splits_marks: bool,
     body: &mut Vec<u8>,
+    written: &mut Written,
 ) -> Option<u8> {
     while keys.buckets.get(*bucket)?.as_ref().is_none_or(|histories| histories.len() == *at) {
-        keys.buckets[*bucket] = None;
+        let is_large = |bucket: &Arc<Bucket>| bucket.iter().any(|(_, history)| history.is_large());
+        written.extend(keys.buckets[*bucket].take().filter(is_large).map(Some));
         (*bucket, *at) = (*bucket + 1, 0);
     }
     let (_, history) = &keys.buckets[*bucket].as_ref()?[*at];
+    if let Some(marks) = history.marks.as_ref().filter(|_| splits_marks && field.is_none()) {
+        for next in marks.of_members(*mark) {
+            put_mark(body, next);
+            put_varint(body, next.created_in);
+            *mark += 1;
+            if body.len() >= SLICE_BYTES {
+                break;
+            }
+        }
+        if !body.is_empty() {
+            return Some(MARKS);
+        }
+        *mark = 0;
+    }
     let large = history.base.as_ref().and_then(|base| match base.value.parts() {
         Parts::Collection(collection) if collection.field_count() > WHOLE_FIELDS_MAX => Some(collection),
         _ => None,
     });
     let (Some(collection), Some(next)) = (large, field.as_mut()) else {
-        put_history(body, history);
+        put_history(body, history, splits_marks);
         match (&history.base, large) {
             (None, _) => body.push(0),
             (Some(base), None) => {
@@ -177,17 +231,23 @@ fn put_effect(out: &mut Vec<u8>, effect: &Effect) {
     put_bytes(out, effect.bytes.as_bytes());
 }
 
-fn put_history(out: &mut Vec<u8>, history: &KeyHistory) {
+fn put_mark(out: &mut Vec<u8>, mark: &Mark) {
+    put_effect(out, &mark.last);
+    put_varint(out, mark.writes);
+    put_varint(out, mark.until_ms);
+}
+
+fn put_history(out: &mut Vec<u8>, history: &KeyHistory, splits_marks: bool) {
     let marks = history.marks.as_deref();
-    let bounds = marks.map(|marks| (marks.until_max_ms, marks.bits_max, marks.iter().count()));
+    let included = || {
+        let members = marks.filter(|_| !splits_marks).into_iter().flat_map(|marks| marks.of_members(0));
+        marks.into_iter().flat_map(Marks::of_key).chain(members)
+    };
+    let bounds = marks.map(|marks| (marks.until_max_ms, marks.bits_max, included().count()));
     put_bytes(out, history.key.as_bytes());
     put_bytes(out, &to_bytes(&(history.db, history.expired_ms, history.lag, history.effects.len(), bounds)));
     history.effects.iter().for_each(|effect| put_effect(out, effect));
-    for mark in marks.into_iter().flat_map(Marks::iter) {
-        put_effect(out, &mark.last);
-        put_varint(out, mark.writes);
-        put_varint(out, mark.until_ms);
-    }
+    included().for_each(|mark| put_mark(out, mark));
 }
 
 fn put_conflict(out: &mut Vec<u8>, conflict: &Conflict) {
@@ -212,6 +272,8 @@ pub(crate) struct Reader {
     pending: Vec<u8>,
     state: usize,
     large: Option<Large>,
+    /// Those of the next history.
+    marks: Marks,
     /// The last origins, which the next effects probably share.
     origins: Vec<Arc<Origin>>,
 }
@@ -233,7 +295,9 @@ impl Reader {
     pub(crate) fn finish(mut self, level: &Behaviour) -> Result<Box<Regions>, DecodeError> {
         self.regions.follows_merge_rules = level.follows_merge_rules;
         self.regions.refresh();
-        (self.pending.is_empty() && self.large.is_none()).then(|| Box::new(self.regions)).ok_or(DecodeError)
+        (self.pending.is_empty() && self.large.is_none() && self.marks.is_empty())
+            .then(|| Box::new(self.regions))
+            .ok_or(DecodeError)
     }
 
     fn current(&mut self) -> &mut MergeState {
@@ -261,6 +325,17 @@ impl Reader {
                 let state = self.current();
                 (state.progress, state.buffers, state.keys.sweep) =
                     (progress, buffers, (sweep.0 % RANGES, sweep.1));
+            }
+            (PAUSES, None) => {
+                let (region, pauses) = from_bytes(body)?;
+                self.current().progress.peers.get_mut(&region).ok_or(DecodeError)?.pauses = pauses;
+            }
+            (NOTE, None) => self.current().notes.add(body, true),
+            (MARKS, None) => {
+                while !body.is_empty() {
+                    let mark = self.take_mark(body)?;
+                    self.marks.add(Mark { created_in: take_varint(body)?, ..mark });
+                }
             }
             (KEY, None) => {
                 let history = Some(self.take_history(body)?)
@@ -320,6 +395,11 @@ impl Reader {
         Ok(Effect { origin, time_ms: take_varint(body)?, bytes: SmallBytes::new(take_bytes(body)?) })
     }
 
+    fn take_mark(&mut self, body: &mut &[u8]) -> Result<Mark, DecodeError> {
+        let last = self.take_effect(body)?;
+        Ok(Mark { last, writes: take_varint(body)?, until_ms: take_varint(body)?, created_in: 0 })
+    }
+
     fn take_history(&mut self, body: &mut &[u8]) -> Result<KeyHistory, DecodeError> {
         let key = take_bytes(body)?;
         let (db, expired_ms, lag, effects, bounds): (_, _, _, usize, Option<(u64, u64, usize)>) =
@@ -328,13 +408,9 @@ impl Reader {
         (history.expired_ms, history.lag) = (expired_ms, lag);
         history.effects = (0..effects).map(|_| self.take_effect(body)).collect::<Result<_, _>>()?;
         if let Some((until_max_ms, bits_max, count)) = bounds {
-            let marks = history.marks.insert(Box::default());
+            let marks = history.marks.insert(Box::new(std::mem::take(&mut self.marks)));
             for _ in 0..count {
-                marks.add(Mark {
-                    last: self.take_effect(body)?,
-                    writes: take_varint(body)?,
-                    until_ms: take_varint(body)?,
-                });
+                marks.add(self.take_mark(body)?);
             }
             (marks.until_max_ms, marks.bits_max) = (until_max_ms, bits_max);
         }

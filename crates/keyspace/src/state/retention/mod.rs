@@ -83,8 +83,12 @@ impl Keyspace {
         {}
     }
 
-    /// Frees the base values that a region has dropped.
+    /// Frees the base values and the marks that a region has dropped.
     fn free_region_garbage(&mut self) {
+        let Some(regions) = &mut self.observers.regions else { return };
+        while let Some(marks) = regions.bases.dropped_marks.pop() {
+            self.observers.garbage.push_marks(marks);
+        }
         while let Some(value) =
             self.observers.regions.as_mut().and_then(|regions| regions.bases.garbage.pop())
         {

@@ -1,5 +1,6 @@
 //! Replays the entries that a node is about to drop, and saves their effects (R196).
 
+use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
 
@@ -7,6 +8,7 @@ use quorate_env::{Env, clock};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch::BatchReader;
 use quorate_keyspace::lost_writes::{Commands, LostWrites, untranslated};
+use quorate_keyspace::regions::Regions;
 use quorate_keyspace::{DATABASES_DEFAULT, Keyspace, NoHost};
 use quorate_log::{Entry, IndexTerm, Log, Recovery, SalvagedEntry, salvage};
 
@@ -72,9 +74,14 @@ impl<'a> History<'a> {
         }
         let mut file = CommandFile::create(&*self.env.disk, self.dir)?;
         let start = |state: Keyspace| LostWrites::new(state, clock::wall_ms());
-        let (mut replay, mut previous) = (self.state_at(kept)?.map(start), kept);
-        let (mut is_complete, mut has_commands) = (!self.may_lack_end, false);
-        for found in self.entries_after(kept) {
+        let (mut state, mut previous) = (self.state_at(kept)?, kept);
+        if let Some(of_region) = state.take_if(|state| state.regions().is_some()) {
+            previous = self.last_in_other_regions(of_region)?;
+            state = self.state_at(previous)?;
+        }
+        let mut replay = state.map(start);
+        let (mut is_complete, mut has_commands) = (!self.may_lack_end, previous > kept);
+        for found in self.entries_after(previous) {
             let Some(entry) = found.read(&*self.env.disk)? else { continue };
             if entry.index != previous + 1 {
                 is_complete = false;
@@ -103,6 +110,41 @@ impl<'a> History<'a> {
         file.finish(copy.lost_writes_path(is_complete)).map(|()| true)
     }
 
+    /// In an active-active region: the last entry, from that of `state` on, whose writes all other regions have confirmed.
+    fn last_in_other_regions(&self, mut state: Keyspace) -> io::Result<u64> {
+        let (mut last, mut waiting, identity) =
+            (state.index(), VecDeque::new(), state.regions().map(Regions::identity));
+        for found in self.entries_after(last) {
+            let is_applied = self.apply_next(&mut state, found)?;
+            let Some(regions) = state.regions().filter(|it| is_applied && Some(it.identity()) == identity)
+            else {
+                break;
+            };
+            waiting.push_back((found.index, regions.changeset_of_writes()));
+            let others =
+                regions.reports().into_iter().filter(|it| it.id != regions.me() && regions.is_member(it.id));
+            let confirmed = others.map(|it| it.confirmed).min();
+            while let Some((index, _)) = waiting.pop_front_if(|(_, changeset)| Some(*changeset) <= confirmed)
+            {
+                last = index;
+            }
+        }
+        Ok(last)
+    }
+
+    /// Applies an entry if it is intact and follows the state. Returns whether it did.
+    fn apply_next(&self, state: &mut Keyspace, found: &SalvagedEntry) -> io::Result<bool> {
+        let Some(entry) = found.read(&*self.env.disk)?.filter(|entry| entry.index == state.index() + 1)
+        else {
+            return Ok(false);
+        };
+        match batch_of(&entry) {
+            Some(batch) => _ = state.apply(entry.index, entry.term, batch, &mut NoHost),
+            None => state.apply_blank(entry.index, entry.term),
+        }
+        Ok(true)
+    }
+
     fn entries_after(&self, index: u64) -> &[SalvagedEntry] {
         &self.entries[self.entries.partition_point(|entry| entry.index <= index)..]
     }
@@ -129,13 +171,8 @@ impl<'a> History<'a> {
         let base = bases.filter_map(|base| self.snapshot_at(base).transpose()).next().transpose()?;
         let mut state = base.unwrap_or_else(|| Keyspace::new(DATABASES_DEFAULT));
         for found in self.entries_after(state.index()).iter().take_while(|entry| entry.index <= index) {
-            let Some(entry) = found.read(&*self.env.disk)?.filter(|entry| entry.index == state.index() + 1)
-            else {
+            if !self.apply_next(&mut state, found)? {
                 break;
-            };
-            match batch_of(&entry) {
-                Some(batch) => _ = state.apply(entry.index, entry.term, batch, &mut NoHost),
-                None => state.apply_blank(entry.index, entry.term),
             }
         }
         Ok(Some(state).filter(|state| state.index() == index))

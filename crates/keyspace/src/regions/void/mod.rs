@@ -3,86 +3,33 @@
 //! The target has received other writes meanwhile, so a command changes as little as possible. The effects of one millisecond form one
 //! write, which therefore has whole transactions. A ONCE request is a write of its own, which the target skips if it has executed a retry.
 
+mod queues;
+mod scripts;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use quorate_data::small_bytes::SmallBytes;
-use quorate_data::types::queue::Queue;
 use quorate_data::value::Value;
 use quorate_resp::encode_command;
 
-use crate::lost_writes::{Commands, SCRIPT_ARGS_MAX, SCRIPT_BYTES_MAX, queues};
+use crate::lost_writes::Commands;
 use crate::state::contents::take_whole;
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::regions::Buffers;
 use crate::state::regions::changeset::{Changeset, from_bytes, parse_body};
 use crate::state::regions::effect::{Effect, Op, dump, encode, number};
 use crate::state::regions::marks::Place;
-use crate::state::regions::note::{Executed, NOTE_DB, Note};
+use crate::state::regions::note::{NOTE_DB, Note};
 use crate::state::regions::run::only_removes;
+use queues::VoidQueues;
+use scripts::{
+    ADD_ENTRY, EXPIRE_MEMBER, Line, REPLACE_ELEMENT, RESTORE_IF_EXPIRED, WRITE, Write, fits_script, script,
+    unless_retried,
+};
 
-/// The arguments are an expiry time, which only a new key gets (R167), and a command without its key.
-const CREATE_WITH_TTL: &[u8] = b"local is_new = redis.call('EXISTS', KEYS[1]) == 0 \
-    redis.call(ARGV[2], KEYS[1], unpack(ARGV, 3)) if is_new then redis.call('PEXPIREAT', KEYS[1], ARGV[1]) end";
-/// The arguments are those of XADD. An entry whose ID is taken gets a new one.
-const ADD_ENTRY: &[u8] = b"local reply = redis.pcall('XADD', KEYS[1], unpack(ARGV)) \
-    if type(reply) == 'table' then return redis.call('XADD', KEYS[1], '*', unpack(ARGV, 2)) end";
-/// The arguments are a member and its expiry time, or 0.
-const EXPIRE_MEMBER: &[u8] =
-    b"local letter = ({hash = 'H', set = 'S', zset = 'Z'})[redis.call('TYPE', KEYS[1]).ok] \
-    local word = letter == 'H' and 'FIELDS' or 'MEMBERS' \
-    if letter and ARGV[2] == '0' then redis.call(letter .. 'PERSIST', KEYS[1], word, 1, ARGV[1]) \
-    elseif letter then redis.call(letter .. 'PEXPIREAT', KEYS[1], ARGV[2], word, 1, ARGV[1]) end";
-
-/// The arguments are an expiry time, or 0, and a DUMP payload.
-const RESTORE_IF_MISSING: &[u8] =
-    b"if redis.call('EXISTS', KEYS[1]) == 0 then redis.call('RESTORE', KEYS[1], ARGV[1], ARGV[2], 'ABSTTL') end";
-
-/// The end of a script whose start defines `scripts`. The arguments are those of ONCERESTORE, and commands. Each command follows its
-/// database and the number of its words. A command that starts with a number calls that script with its key and its arguments.
-const UNLESS_RETRIED: &str = "if redis.call('ONCERESTORE', unpack(ARGV, 1, 4)) == 0 then return end \
-    local at = 5 while ARGV[at] do local last, script = at + 1 + ARGV[at + 1], scripts[tonumber(ARGV[at + 2]) or 0] \
-    redis.call('SELECT', ARGV[at]) \
-    if script then script({ARGV[at + 3]}, {unpack(ARGV, at + 4, last)}) else redis.call(unpack(ARGV, at + 2, last)) end at = last + 1 end";
-const SCRIPTS: [&[u8]; 3] = [CREATE_WITH_TTL, ADD_ENTRY, EXPIRE_MEMBER];
-
-type Line = Vec<Vec<u8>>;
-/// Commands with their databases.
-type Write = Vec<(usize, Line)>;
-
-/// The script that executes the commands of a request, unless the target has executed that request.
-fn unless_retried(token: u64, request: &Executed, write: &Write) -> Line {
-    let functions =
-        SCRIPTS.map(|source| format!("function(KEYS, ARGV) {} end", String::from_utf8_lossy(source)));
-    let source = format!("local scripts = {{{}}} {UNLESS_RETRIED}", functions.join(", "));
-    let head = [
-        "EVAL".into(),
-        source,
-        "0".into(),
-        token.to_string(),
-        request.n.to_string(),
-        format!("{:x}", request.user),
-        format!("{:x}", request.hash),
-    ];
-    let mut all = Line::from(head.map(String::into_bytes));
-    let calls = SCRIPTS.map(|source| script(source, b"", []));
-    for (db, line) in write {
-        let words = match calls.iter().position(|call| line.starts_with(&call[..2])) {
-            Some(at) => [&[(at + 1).to_string().into_bytes()], &line[3..]].concat(),
-            None => line.clone(),
-        };
-        all.extend([*db, words.len()].map(|number| number.to_string().into_bytes()).into_iter().chain(words));
-    }
-    all
-}
-
-fn script<'a>(source: &'a [u8], key: &'a [u8], args: impl IntoIterator<Item = &'a [u8]>) -> Line {
-    [b"EVAL", source, b"1", key].into_iter().chain(args).map(<[u8]>::to_vec).collect()
-}
-
-fn fits_script(line: &Line) -> bool {
-    line.len() < SCRIPT_ARGS_MAX && line.iter().map(Vec::len).sum::<usize>() < SCRIPT_BYTES_MAX
-}
+/// An expiry time that has passed.
+const LONG_AGO_MS: u64 = 1;
 
 fn encoded(db: usize, line: &[impl AsRef<[u8]>]) -> (usize, Vec<u8>) {
     let mut bytes = Vec::new();
@@ -94,14 +41,34 @@ fn encoded(db: usize, line: &[impl AsRef<[u8]>]) -> (usize, Vec<u8>) {
 #[derive(Default)]
 pub struct VoidWrites {
     buffers: Buffers,
-    /// The changed job queues, each with the number of its first void job.
-    queues: BTreeMap<(usize, Vec<u8>), u64>,
+    queues: VoidQueues,
+    /// The keys that are locks. Cluster version 7 does not mark their effects.
+    locks: BTreeSet<(usize, Vec<u8>)>,
     expiries: Expiries,
-    /// The keys whose TTL has changed since their last whole value. They may have expired in the target.
-    extended: BTreeSet<(usize, Vec<u8>)>,
+    /// The keys that have got a TTL or a whole value.
+    keys: BTreeMap<(usize, Vec<u8>), ChangedKey>,
     /// The number of effects so far.
     count: u64,
     has_config: bool,
+}
+
+/// What the void effects have done to a key.
+#[derive(Default)]
+struct ChangedKey {
+    /// The expiry time of its contents from before them. 0 if it had none, or if they have replaced the contents.
+    old_ms: u64,
+    /// Whether the end of the file restores it if it has expired, once that is known.
+    is_restored: Option<bool>,
+}
+
+/// The command that creates a key as the removed region has it, if it has expired at `old_ms` in the target.
+fn restore_if_expired(keyspace: &Keyspace, db: usize, key: &[u8], old_ms: u64) -> Option<Line> {
+    let record = keyspace
+        .record(db, key)
+        .filter(|record| !matches!(record.value, Value::Lock(_) | Value::Queue(_)))?;
+    let (expiry, payload) = (record.expire_at_ms().to_string(), dump(&record.value)?);
+    Some(script(RESTORE_IF_EXPIRED, key, [old_ms.to_string().as_bytes(), expiry.as_bytes(), &payload]))
+        .filter(fits_script)
 }
 
 /// A key with its database, or one of its members.
@@ -147,6 +114,15 @@ impl VoidWrites {
             let effect = Effect { origin: Arc::clone(&origin), time_ms, bytes: SmallBytes::new(bytes) };
             let (op, (expiry_ms, args)) = (effect.op(), effect.parse());
             expiries.count += 1;
+            if !effect.is_replayed() {
+                continue;
+            }
+            if op.is_whole() {
+                self.keys.insert((db, key.to_vec()), ChangedKey::default());
+            } else if op == Op::Ttl {
+                let old_ms = if args.is_empty() { LONG_AGO_MS } else { number(&args, 0) };
+                self.keys.entry((db, key.to_vec())).or_insert(ChangedKey { old_ms, is_restored: None });
+            }
             expiries.note((db, key.to_vec(), None), op.is_whole(), time_ms, expiry_ms);
             if let Place::Member(member) = Place::of(op, &args) {
                 expiries.note(
@@ -185,8 +161,11 @@ impl VoidWrites {
                     in_request = false;
                 }
                 let effect = Effect { origin: Arc::clone(&origin), time_ms, bytes: SmallBytes::new(bytes) };
-                let lines =
-                    if time_ms < since_ms { Vec::new() } else { self.lines(keyspace, db, key, &effect) };
+                let lines = if time_ms < since_ms || !effect.is_replayed() {
+                    Vec::new()
+                } else {
+                    self.lines(keyspace, db, key, &effect)
+                };
                 writes
                     .last_mut()
                     .expect("no effect has the time 0")
@@ -194,6 +173,17 @@ impl VoidWrites {
                 continue;
             }
             match from_bytes(bytes) {
+                Ok(Note::Job(job)) => self.queues.set_running_job(job),
+                Ok(Note::Command(db, line))
+                    if changeset.header.closed_ms >= since_ms && !self.queues.in_inherited_job =>
+                {
+                    let line =
+                        guarded_write(&line, self.old_expiry(keyspace, db, &line[1]), 0).unwrap_or(line);
+                    match writes.last_mut() {
+                        Some(write) => write.push((db, line)),
+                        None => writes.push(vec![(db, line)]),
+                    }
+                }
                 Ok(Note::Request) => {
                     writes.push(Vec::new());
                     (in_request, last_ms) = (true, 0);
@@ -206,6 +196,7 @@ impl VoidWrites {
                     if !write.is_empty() && fits_script(&guarded) {
                         *write = vec![(write[0].0, guarded)];
                     }
+                    writes.push(Vec::new());
                     last_ms = 0;
                 }
                 _ => {}
@@ -215,14 +206,20 @@ impl VoidWrites {
         writes.map(|write| write.iter().map(|(db, line)| encoded(*db, line)).collect()).collect()
     }
 
+    /// The first argument of the scripts on a key.
+    fn old_expiry(&mut self, keyspace: &Keyspace, db: usize, key: &[u8]) -> u64 {
+        let Some(ChangedKey { old_ms: old_ms @ 1.., is_restored }) = self.keys.get_mut(&(db, key.to_vec()))
+        else {
+            return 0;
+        };
+        let is_restored =
+            is_restored.get_or_insert_with(|| restore_if_expired(keyspace, db, key, *old_ms).is_some());
+        if *is_restored { *old_ms } else { 0 }
+    }
+
     fn lines(&mut self, keyspace: &Keyspace, db: usize, key: &[u8], effect: &Effect) -> Vec<Line> {
         let (op, (expiry_ms, args), rules) = (effect.op(), effect.parse(), &keyspace.settings.rules);
         let expiry_ms = self.expiries.last(&(db, key.to_vec(), None), self.count, expiry_ms);
-        match op {
-            Op::Ttl => _ = self.extended.insert((db, key.to_vec())),
-            _ if op.is_whole() => _ = self.extended.remove(&(db, key.to_vec())),
-            _ => {}
-        }
         let expire_member = match Place::of(op, &args) {
             Place::Member(member) if op == Op::MemberTtl || number(&args, 2) != 0 => {
                 let ms = self.expiries.last(
@@ -234,71 +231,62 @@ impl VoidWrites {
             }
             _ => None,
         };
-        let first_job = match (op, &args[..]) {
-            (Op::Queue, [delta]) => Queue::first_added_in(delta).ok(),
-            (Op::Put, [whole]) => match take_whole(whole, rules) {
-                Some(Value::Queue(_)) => Some(0),
-                // No token of the removed region is valid.
-                Some(Value::Lock(_)) => return Vec::new(),
-                _ => None,
-            },
-            (Op::Invalid | Op::Evict | Op::XProducer | Op::XGroups | Op::XSetId, _) => return Vec::new(),
+        let (at, expiry) = ((db, key.to_vec()), expiry_ms.to_string());
+        let whole = args.first().filter(|_| op == Op::Put).and_then(|whole| take_whole(whole, rules));
+        let was_lock = self.locks.remove(&at);
+        match (op, &whole) {
+            (Op::Queue, _) => _ = self.queues.change((db, key.into()), &args),
+            (_, Some(Value::Queue(queue))) => self.queues.created((db, key.into()), queue),
+            (_, Some(Value::Lock(_))) => _ = self.locks.insert(at),
+            _ if self.queues.in_inherited_job || op == Op::Del && was_lock => {}
+            (Op::Invalid | Op::Evict | Op::XProducer | Op::XGroups | Op::XSetId, _) => {}
             (Op::MemberTtl, _) => return Vec::from_iter(expire_member),
-            _ => None,
-        };
-        if let Some(first) = first_job {
-            self.queues
-                .entry((db, key.to_vec()))
-                .and_modify(|known| *known = first.min(*known))
-                .or_insert(first);
-            return Vec::new();
-        }
-        let bytes = encode(&mut Vec::new(), op as u8, expiry_ms, &args);
-        let mut lines = Effect { bytes, ..effect.clone() }.executable_lines(key, rules);
-        if let [line] = &mut lines[..]
-            && fits_script(line)
-        {
-            let (words, expiry) = (line.iter().map(Vec::as_slice), expiry_ms.to_string());
-            if op == Op::XAdd {
-                *line = script(ADD_ENTRY, key, words.skip(2));
-            } else if expiry_ms != 0 && !only_removes(op) && !matches!(op, Op::Put | Op::Ttl) {
-                *line = script(
-                    CREATE_WITH_TTL,
-                    key,
-                    [expiry.as_bytes(), &line[0]].into_iter().chain(words.skip(2)),
-                );
+            // XGROUP CREATE has made it, perhaps in the target too.
+            (_, Some(value @ Value::Stream(stream))) if stream.entries_added() == 0 => {
+                let (old, payload) = (LONG_AGO_MS.to_string(), dump(value).unwrap_or_default());
+                return vec![script(RESTORE_IF_EXPIRED, key, [old.as_bytes(), expiry.as_bytes(), &payload])];
+            }
+            _ => {
+                let old_ms = self.old_expiry(keyspace, db, key);
+                let effect =
+                    Effect { bytes: encode(&mut Vec::new(), op as u8, expiry_ms, &args), ..effect.clone() };
+                let lines = effect.executable_lines(key, rules).into_iter();
+                return lines
+                    .map(|line| guarded(&effect, &line, old_ms).unwrap_or(line))
+                    .chain(expire_member)
+                    .collect();
             }
         }
-        lines.extend(expire_member);
-        lines
+        Vec::new()
     }
 
-    /// The writes that bring back keys whose TTL was extended, and add the void jobs which are unfinished or dead-letter jobs.
+    /// The writes that bring back keys whose TTL was extended, and repeat the changes of job queues.
     #[must_use]
     pub fn finish(self, keyspace: &Keyspace) -> Vec<Commands> {
-        let mut writes = Vec::new();
-        for (db, key) in &self.extended {
-            let record = keyspace
-                .record(*db, key)
-                .filter(|record| !matches!(record.value, Value::Lock(_) | Value::Queue(_)));
-            let Some((record, payload)) = record.and_then(|record| Some((record, dump(&record.value)?)))
-            else {
-                continue;
-            };
-            let line =
-                script(RESTORE_IF_MISSING, key, [record.expire_at_ms().to_string().as_bytes(), &payload]);
-            writes.extend(fits_script(&line).then(|| vec![encoded(*db, &line)]));
-        }
-        for ((db, key), first) in self.queues {
-            let Some(queue) = keyspace.queue(db, &key) else { continue };
-            let settings =
-                (first == 0).then(|| queues::settings(&key, Queue::default().settings(), queue.settings()));
-            let jobs = queue.jobs_from(first).filter(|job| !job.is_finished() || job.is_dead_letter());
-            let added = jobs.map(|job| queues::add(&key, job, queue, keyspace.time_ms()));
-            writes.extend(
-                settings.into_iter().flatten().chain(added).map(|line| vec![encoded(db, &line.words())]),
-            );
-        }
-        writes
+        let restored = self.keys.iter().filter(|(_, changed)| changed.is_restored == Some(true));
+        let restores = restored.filter_map(|((db, key), changed)| {
+            Some(vec![encoded(*db, &restore_if_expired(keyspace, *db, key, changed.old_ms)?)])
+        });
+        restores.chain(self.queues.finish(keyspace)).collect()
     }
+}
+
+/// The script that executes the command of an effect, if it needs one.
+fn guarded(effect: &Effect, line: &Line, old_ms: u64) -> Option<Line> {
+    let ((expiry_ms, args), old) = (effect.parse(), old_ms.to_string());
+    let call = |source, rest: &[&[u8]]| {
+        Some(script(source, &line[1], [&[old.as_bytes()], rest].concat())).filter(fits_script)
+    };
+    match effect.op() {
+        Op::XAdd => call(ADD_ENTRY, &Vec::from_iter(line[2..].iter().map(Vec::as_slice))),
+        Op::LReplace => call(REPLACE_ELEMENT, args.get(..3)?),
+        op if only_removes(op) || matches!(op, Op::Put | Op::Ttl) => None,
+        _ => guarded_write(line, old_ms, expiry_ms),
+    }
+}
+
+fn guarded_write(line: &Line, old_ms: u64, expiry_ms: u64) -> Option<Line> {
+    let times = [old_ms, expiry_ms].map(|ms| ms.to_string().into_bytes());
+    let args = times.iter().chain(&line[..1]).chain(&line[2..]).map(Vec::as_slice);
+    (old_ms.max(expiry_ms) > 0 && fits_script(line)).then(|| script(WRITE, &line[1], args))
 }

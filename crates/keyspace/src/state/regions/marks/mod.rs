@@ -4,16 +4,19 @@
 //! There is one mark for each region and place, however many writes it stands for. A place is the whole value, the TTL, a member, or a range
 //! of bits. From cluster version 8 on, the removal of a key, of a member or of elements leaves a mark too (R207).
 
-use std::collections::BTreeMap;
+mod members;
+
 use std::ops::Range;
 
 use quorate_data::small_bytes::SmallBytes;
+use quorate_memory::{Footprint, Visitor};
 use smallvec::SmallVec;
 
 use super::changeset::Vector;
 use super::effect::{Effect, Op, number};
 use super::run::removes_elements;
-use super::table::RegionId;
+
+pub(crate) use members::MemberMarks;
 
 /// The approximate memory of a mark without the bytes of its effect.
 const MARK_BYTES: usize = 120;
@@ -25,6 +28,14 @@ pub(crate) struct Mark {
     pub(crate) writes: u64,
     /// The latest time until which one of them was to last; the maximum without a TTL.
     pub(crate) until_ms: u64,
+    /// The changeset in which the first of them has created its member, or 0. From cluster version 8 on.
+    pub(crate) created_in: u64,
+}
+
+impl Footprint for Mark {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        self.last.bytes.visit(visitor);
+    }
 }
 
 impl Mark {
@@ -39,6 +50,14 @@ impl Mark {
 
     fn bytes(&self) -> usize {
         MARK_BYTES + self.last.bytes.heap_bytes()
+    }
+
+    /// Calls `lose` if it was to last beyond `until_ms`.
+    fn shorten(&mut self, until_ms: u64, lose: &mut impl FnMut(&Self)) {
+        if until_ms < self.until_ms {
+            lose(self);
+            self.until_ms = until_ms;
+        }
     }
 }
 
@@ -85,115 +104,109 @@ type Group = SmallVec<[Mark; 1]>;
 pub(crate) struct Marks {
     /// Those of the whole value and of the TTL.
     whole: Group,
-    /// Those of members, or of the bit ranges of a string.
-    members: BTreeMap<SmallBytes, Group>,
+    /// Not empty.
+    pub(crate) members: Option<Box<MemberMarks>>,
     /// An upper bound on `until_ms`.
     pub(crate) until_max_ms: u64,
     /// An upper bound on the length of the bit ranges.
     pub(crate) bits_max: u64,
-    /// For each region, a lower bound on the changeset numbers of its marks.
-    oldest: SmallVec<[(RegionId, u64); 2]>,
-    bytes: usize,
 }
 
 impl Marks {
     pub(crate) fn is_empty(&self) -> bool {
-        self.bytes == 0
+        self.whole.is_empty() && self.members.is_none()
     }
 
     pub(crate) fn bytes(&self) -> usize {
-        self.bytes
+        self.whole.iter().map(Mark::bytes).chain(self.members.as_deref().map(MemberMarks::bytes)).sum()
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Mark> {
-        self.whole.iter().chain(self.members.values().flatten())
+    /// Removes and returns those marks of a member, or else of the key, that `is_taken` accepts.
+    fn take(&mut self, member: Option<&[u8]>, is_taken: impl Fn(&Mark) -> bool) -> Group {
+        let mut taken = Group::new();
+        match (member, &mut self.members) {
+            (Some(name), Some(members)) => taken = members.take(name, is_taken),
+            (Some(_), None) => {}
+            (None, _) => {
+                while let Some(at) = self.whole.iter().position(&is_taken) {
+                    taken.push(self.whole.remove(at));
+                }
+            }
+        }
+        self.members.take_if(|members| members.len() == 0);
+        taken
     }
 
     /// Adds a mark, or merges it with the one of its region and place.
     pub(crate) fn add(&mut self, mut mark: Mark) {
-        let (effect, op) = (mark.last.clone(), mark.last.op());
-        let group = match Place::of(op, &effect.parse().1) {
-            Place::Value | Place::Ttl => &mut self.whole,
-            Place::Member(member) => self.members.entry(SmallBytes::new(member)).or_default(),
+        let (region, op) = (mark.last.region(), mark.last.op());
+        let name = match Place::of(op, &mark.last.parse().1) {
+            Place::Value | Place::Ttl => None,
+            Place::Member(member) => Some(SmallBytes::new(member)),
             Place::Bits(bits) => {
                 self.bits_max = self.bits_max.max(bits.end - bits.start);
-                self.members.entry(name_of(bits.start, bits.end)).or_default()
+                Some(name_of(bits.start, bits.end))
             }
         };
         let kind = |op| (is_ttl(op), removes_elements(op));
-        let is_same = |old: &Mark| old.last.region() == effect.region() && kind(old.last.op()) == kind(op);
-        if let Some(at) = group.iter().position(is_same) {
-            let old = group.remove(at);
+        let is_same = |old: &Mark| old.last.region() == region && kind(old.last.op()) == kind(op);
+        for old in self.take(name.as_ref().map(SmallBytes::as_bytes), is_same) {
             (mark.writes, mark.until_ms) = (mark.writes + old.writes, mark.until_ms.max(old.until_ms));
-            self.bytes -= old.bytes();
         }
-        (self.bytes, self.until_max_ms) = (self.bytes + mark.bytes(), self.until_max_ms.max(mark.until_ms));
-        group.push(mark);
-        note_oldest(&mut self.oldest, &effect);
+        self.until_max_ms = self.until_max_ms.max(mark.until_ms);
+        match (name, &mut self.members) {
+            (None, _) => self.whole.push(mark),
+            (Some(name), Some(members)) => members.push(name, mark),
+            (Some(name), members) => *members = Some(Box::new(MemberMarks::new(name, mark))),
+        }
     }
 
-    /// Removes the marks that a write to a place replaces, and calls `lose` with each mark that it replaces at least in part.
-    pub(crate) fn replace(&mut self, op: Op, place: &Place<'_>, mut lose: impl FnMut(&Mark)) {
-        let mut take = |group: &mut Group, is_replaced: &dyn Fn(&Mark) -> bool| {
-            for mark in group.iter().filter(|mark| is_replaced(mark)) {
-                lose(mark);
-                self.bytes -= mark.bytes();
-            }
-            group.retain(|mark| !is_replaced(mark));
-        };
+    /// Removes the marks that an effect on a place replaces. It calls `lose` with each that the effect has not seen and replaces at least
+    /// in part, and possibly with those that it has seen. Returns the marks that the caller must free.
+    #[must_use]
+    pub(crate) fn replace(
+        &mut self,
+        effect: &Effect,
+        place: &Place<'_>,
+        mut lose: impl FnMut(&Mark),
+    ) -> Option<Box<MemberMarks>> {
         match place {
             Place::Value => {
-                take(&mut self.whole, &|_| true);
-                std::mem::take(&mut self.members).values_mut().for_each(|group| take(group, &|_| true));
+                std::mem::take(&mut self.whole).iter().for_each(&mut lose);
+                return self.members.take().inspect(|members| members.visit_unseen(effect, lose));
             }
-            Place::Ttl => take(&mut self.whole, &|mark| is_ttl(mark.last.op())),
+            Place::Ttl => self.take(None, |mark| is_ttl(mark.last.op())).iter().for_each(lose),
             Place::Member(member) => {
-                let Some(group) = self.members.get_mut(*member) else { return };
-                take(group, &|mark| !is_ttl(op) || is_ttl(mark.last.op()));
-                if group.is_empty() {
-                    self.members.remove(*member);
-                }
+                let is_replaced = |mark: &Mark| !is_ttl(effect.op()) || is_ttl(mark.last.op());
+                self.take(Some(member), is_replaced).iter().for_each(lose);
             }
             Place::Bits(bits) => {
                 let near = name_of(bits.start.saturating_sub(self.bits_max), 0)..name_of(bits.end, 0);
-                for name in Vec::from_iter(self.members.range(near).map(|(name, _)| name.clone())) {
+                for name in self.members.as_ref()?.names_in(&near) {
                     let (bounds, _) = name.as_bytes().as_chunks::<8>();
                     let &[first, end] = bounds else { continue };
                     let (first, end) = (u64::from_be_bytes(first), u64::from_be_bytes(end));
                     if bits.start <= first && end <= bits.end {
-                        for mark in self.members.remove(&name).unwrap_or_default() {
-                            lose(&mark);
-                            self.bytes -= mark.bytes();
-                        }
+                        self.take(Some(name.as_bytes()), |_| true).iter().for_each(&mut lose);
                     } else if bits.start < end {
-                        self.members[&name].iter().for_each(&mut lose);
+                        self.of_member(name.as_bytes()).into_iter().for_each(&mut lose);
                     }
                 }
             }
         }
+        None
     }
 
-    /// Removes the marks of the deletions that a write to a place undoes, and calls `lose` with each.
+    /// Removes the marks of the deletions that a write to the key or to a member undoes, and calls `lose` with each.
     pub(crate) fn undo_deletions(&mut self, place: &Place<'_>, mut lose: impl FnMut(&Mark)) {
-        let mut take = |group: &mut Group| {
-            for mark in group.iter().filter(|mark| mark.is_deletion()) {
-                lose(mark);
-                self.bytes -= mark.bytes();
-            }
-            group.retain(|mark| !mark.is_deletion());
-            group.is_empty()
-        };
-        take(&mut self.whole);
-        if let Place::Member(member) = place
-            && self.members.get_mut(*member).is_some_and(take)
-        {
-            self.members.remove(*member);
+        self.take(None, Mark::is_deletion).iter().for_each(&mut lose);
+        if let Place::Member(member) = place {
+            self.take(Some(member), Mark::is_deletion).iter().for_each(lose);
         }
     }
 
     /// Called while the key is missing. The marks of members stay, because they are those of the removals that have emptied it.
     pub(crate) fn keep_deletions(&mut self) {
-        self.bytes -= self.whole.iter().filter(|mark| !mark.is_removal()).map(Mark::bytes).sum::<usize>();
         self.whole.retain(|mark| mark.is_removal());
     }
 
@@ -207,55 +220,47 @@ impl Marks {
         self.whole.iter().filter(|mark| !mark.is_removal() && !is_ttl(mark.last.op()))
     }
 
-    /// The number of members that have marks.
+    pub(crate) fn of_member(&self, member: &[u8]) -> SmallVec<[&Mark; 2]> {
+        self.members.iter().flat_map(|members| members.of(member)).map(|(_, mark)| mark).collect()
+    }
+
+    /// The marks of all members, from a position on.
+    pub(crate) fn of_members(&self, at: usize) -> impl Iterator<Item = &Mark> {
+        self.members.iter().flat_map(move |members| members.iter_from(at)).map(|(_, mark)| mark)
+    }
+
+    /// The number of those marks.
     pub(crate) fn member_count(&self) -> usize {
-        self.members.len()
+        self.members.as_ref().map_or(0, |members| members.len())
     }
 
     /// Records that the key now expires at `until_ms`, and calls `lose` with each mark that was to last longer.
     pub(crate) fn shorten(&mut self, until_ms: u64, mut lose: impl FnMut(&Mark)) {
         if until_ms < self.until_max_ms {
             self.until_max_ms = until_ms;
-            let all = self.whole.iter_mut().chain(self.members.values_mut().flatten());
-            for mark in all.filter(|mark| until_ms < mark.until_ms) {
-                lose(mark);
-                mark.until_ms = until_ms;
-            }
+            self.whole.iter_mut().for_each(|mark| mark.shorten(until_ms, &mut lose));
+            self.members.iter_mut().for_each(|members| members.shorten(until_ms, &mut lose));
         }
     }
 
-    pub(crate) fn of_member(&self, member: &[u8]) -> &[Mark] {
-        self.members.get(member).map_or(&[], |group| group)
+    /// Whether [`Self::drop_stable`] would find something.
+    pub(crate) fn has_stable(&self, stable: &Vector) -> bool {
+        self.whole.iter().any(|mark| mark.last.is_in(stable))
+            || self.members.as_ref().is_some_and(|members| members.next_stable(stable).is_some())
     }
 
-    /// Whether [`Self::drop_stable`] may find something.
-    pub(crate) fn may_have_stable(&self, stable: &Vector) -> bool {
-        self.oldest.iter().any(|(region, number)| stable.get(region).is_some_and(|seen| seen >= number))
-    }
-
-    /// Drops the marks that all future effects have seen.
-    pub(crate) fn drop_stable(&mut self, stable: &Vector) {
-        if !self.may_have_stable(stable) {
-            return;
-        }
+    /// Drops the marks that all future effects have seen. Each member takes one from `budget`.
+    pub(crate) fn drop_stable(&mut self, stable: &Vector, budget: &mut u64) {
         self.whole.retain(|mark| !mark.last.is_in(stable));
-        self.members.retain(|_, group| {
-            group.retain(|mark| !mark.last.is_in(stable));
-            !group.is_empty()
-        });
-        let mut oldest = SmallVec::new();
-        self.iter().for_each(|mark| note_oldest(&mut oldest, &mark.last));
-        (self.oldest, self.bytes) = (oldest, self.iter().map(Mark::bytes).sum());
+        while *budget > 0
+            && let Some(name) = self.members.as_ref().and_then(|members| members.next_stable(stable)).cloned()
+        {
+            self.take(Some(name.as_bytes()), |mark| mark.last.is_in(stable));
+            *budget -= 1;
+        }
     }
 }
 
 fn is_ttl(op: Op) -> bool {
     matches!(op, Op::Ttl | Op::MemberTtl)
-}
-
-fn note_oldest(oldest: &mut SmallVec<[(RegionId, u64); 2]>, effect: &Effect) {
-    match oldest.iter_mut().find(|(region, _)| *region == effect.region()) {
-        Some((_, number)) => *number = effect.origin.number.min(*number),
-        None => oldest.push((effect.region(), effect.origin.number)),
-    }
 }

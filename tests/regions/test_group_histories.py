@@ -1,0 +1,165 @@
+"""Rollbacks, copies and recoveries that leave active-active regions with different histories (R206)."""
+
+import shutil
+import time
+
+import pytest
+from backups import run, warnings
+from cluster import eventually
+from test_active_regions import group, merge, order, refused, region, states  # noqa: F401
+from test_group_runbooks import assert_connected, at, rejoin, replay
+from test_health import is_ready
+
+pytestmark = pytest.mark.slow_elections
+# ruff: noqa: F811
+
+
+def start(*nodes):
+    for node in nodes:
+        node.launch().wait_answers()
+
+
+def copy_volume(node):
+    node.terminate()
+    shutil.copytree(node.folder, f"{node.folder}.copy")
+    start(node)
+
+
+def roll_back(node):
+    """Leaves the node stopped, for longer than an idle region is silent."""
+    node.kill()
+    shutil.rmtree(node.folder)
+    shutil.move(f"{node.folder}.copy", node.folder)
+    time.sleep(1.3)
+
+
+def confirm(node, *write):
+    node.call(*write)
+    assert node.call("QUORATE", "REGION", "WAIT", 1, 60_000, timeout=70) == 1
+
+
+def test_join_keeps_the_writes_that_the_other_side_has_forgotten(region):
+    east, west = region("east"), region("west")
+    group(east, west)
+    west.link.cut()
+    copy_volume(east)
+    east.call("SET", "paid", 1)
+    eventually(lambda: west.call("GET", "paid"), "west has the write")
+    roll_back(east)
+    east.link.cut()
+    start(east)
+    order(east, "TAKEOVER", "west")
+    east.link.heal()
+    eventually(lambda: not is_ready(west), "west learns of it")
+    refused(west, "may erase the only copy", "QUORATE", "REGION", "JOIN", at(east))
+    eventually(lambda: states(west)["east"] == "unreachable", "a removed region fetches nothing")
+
+
+def test_two_regions_with_different_histories_of_a_third_one_lose_neither(region):
+    east, west, north = region("east"), region("west"), region("north")
+    group(east, west, north)
+    north.kill()
+    copy_volume(west)
+    confirm(west, "SET", "old", 1)
+    east.kill()
+    roll_back(west)
+    start(west, north)
+    confirm(west, "SET", "new", 1)
+    west.kill()
+    start(east)
+    eventually(lambda: states(east)["north"] == "diverged" and "another history of region west" in warnings(east), "east reports it")
+    order(east, "TAKEOVER", "west", "north", "FORCE")
+    eventually(lambda: not is_ready(north), "north learns of it")
+    rejoin(north, east)
+    (file,) = north.folder.glob("lost-writes-*-of-west.resp")
+    assert run("replay", file, "--addr", at(east))[0] == 0
+    assert_connected(east, north)
+    assert north.call("MGET", "old", "new") == [b"1", b"1"]
+
+
+def test_a_region_that_was_rolled_back_and_recovered_saves_its_new_writes(region):
+    east, west = region("east"), region("west")
+    group(east, west)
+    copy_volume(west)
+    for _ in range(8):
+        confirm(west, "INCR", "n")
+    roll_back(west)
+    for node in (east, west):
+        node.link.cut()
+    start(west)
+    west.call("INCRBY", "n", 100)
+    west.kill()
+    assert run("recover", "--data-dir", west.folder, "--accept-loss", "--yes")[0] == 0
+    west.launch()
+    order(east, "TAKEOVER", "west")
+    for node in (east, west):
+        node.link.heal()
+    rejoin(west, east)
+    replay(west, east)
+    assert east.call("GET", "n") == b"108"
+
+
+def test_the_copy_of_a_whole_group_ends_no_membership(region):
+    nodes = east, west = region("east"), region("west")
+    group(east, west)
+    for node in nodes:
+        node.terminate()
+        shutil.copytree(node.folder, f"{node.folder}.copy")
+    start(*nodes)
+    assert_connected(*nodes)
+    east.terminate()
+    shutil.copytree(east.folder, f"{east.folder}.drill")
+    for node in nodes:
+        roll_back(node)
+    start(*nodes)
+    assert_connected(*nodes)
+    shutil.move(f"{east.folder}.drill", f"{east.folder}.copy")
+    roll_back(east)
+    start(east)
+    eventually(lambda: "another history" in warnings(east) and "another history" in warnings(west), "both refuse the link")
+    assert is_ready(east) and is_ready(west)
+
+
+def test_a_region_learns_of_its_removal_from_one_that_has_joined_since(region):
+    east, west, north = region("east"), region("west"), region("north")
+    group(east, west)
+    west.link.cut()
+    west.call("SET", "void", 1)
+    west.kill()
+    order(east, "TAKEOVER", "west")
+    order(north, "JOIN", at(east))
+    order(east, "SWITCH", "north")
+    order(north, "REMOVE", "east")
+    east.kill()
+    west.link.heal()
+    start(west)
+    eventually(lambda: "west was removed, but still accepts writes" in warnings(north), "north warns", timeout=60)
+    rejoin(west, north)
+    replay(west, north)
+    assert north.call("GET", "void") == b"1"
+
+
+def test_the_file_of_a_lost_node_omits_what_the_group_has(region):
+    east, west = region("east"), region("west", nodes=3)
+    group(east, west)
+    _, second, survivor = west.cluster.nodes
+    eventually(lambda: states(survivor).get("east") == "connected", "the survivor has joined")
+    survivor.kill()
+    west.call("INCR", "of-west", timeout=60)
+    east.call("INCR", "of-east")
+    merge(east, west)
+    east.terminate()
+    west.call("SET", "only", 1)
+    for node in (west, second):
+        node.kill()
+    start(east)
+    order(east, "TAKEOVER", "west")
+    assert run("recover", "--data-dir", survivor.folder, "--accept-loss", "--yes")[0] == 0
+    survivor.launch()
+    rejoin(survivor, east)
+    east.call("INCRBY", "of-east", 100)
+    west.launch()
+    west.dies_with = 3
+    west.process.wait(timeout=90)
+    replay(west, east)
+    assert east.call("MGET", "of-west", "of-east", "only") == [b"1", b"101", b"1"]
