@@ -150,11 +150,14 @@ def merge(args: argparse.Namespace, name: str, load: Callable[[int], Load], writ
     row(f"{written:,}", memory >> 20, f"{seconds:.1f}", f"{pause * 1000:.0f}", f"{stall.result() * 1000:.0f}")
 
 
-def partition(args: argparse.Namespace, keys: int) -> None:
+def partition(args: argparse.Namespace, keys: int, pipeline: int = 16) -> None:
     def read(port: int) -> object:
         return [call(port, "MGET", *(numbered(request("SET")[1], n) for n in range(first, first + 1000))) for first in range(0, KEY_COUNT, 1000)]
 
-    merge(args, f"{keys:,} keys", lambda port: Load(["SET", request("SET")[1], f"{port:064}"], pipeline=16, keys=keys), PARTITION_WRITES, read)
+    def load(port: int) -> Load:
+        return Load(["SET", request("SET")[1], f"{port:064}"], pipeline=pipeline, keys=keys)
+
+    merge(args, f"{keys:,} keys and pipelines of {pipeline}", load, PARTITION_WRITES, read)
 
 
 def capped_list(args: argparse.Namespace) -> None:
@@ -175,6 +178,7 @@ PARTS: dict[str, Callable[[argparse.Namespace], None]] = {
     "cost": cost,
     "partition": partial(partition, keys=KEY_COUNT),
     "many-keys": partial(partition, keys=PARTITION_WRITES),
+    "long-pipelines": partial(partition, keys=KEY_COUNT, pipeline=1000),
     "capped-list": capped_list,
     "leaderboard": leaderboard,
 }

@@ -30,7 +30,7 @@ MISSED_WRITES = 5_000_000
 
 
 def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 300
+    deadline = time.monotonic() + 900
     while not condition():
         if time.monotonic() > deadline:
             raise SystemExit("timed out")

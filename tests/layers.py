@@ -16,7 +16,7 @@ LAYERS = {
         "calendar client disk_space durable histogram integrity runtime trace",
         "types",
         "clock codec timing",
-        "changesets snapshot",
+        "changesets conflict_archive snapshot",
         "identity",
         "transport",
         "raft",

@@ -1,7 +1,6 @@
 """What active-active regions share beside their keys: messages, confirmations, snapshots and Redis replicas."""
 
 import pytest
-from backups import warnings
 from cluster import eventually
 from test_active_regions import group, merge, order, refused, region, states  # noqa: F401
 from test_transfer import arrives, beside  # noqa: F401
@@ -115,16 +114,3 @@ def test_a_request_runs_in_the_home_of_its_watched_key(region):
     with west.connect(timeout=60) as c:
         request = [("WATCH", "home:price"), ("MULTI",), ("ONCE", c.call("ONCE"), 1), ("INCR", "cart"), ("EXEC",)]
         assert [c.pipeline(request)[-1][-1] for _ in range(2)] == [1, 1]
-
-
-def test_a_node_warns_of_conflicts_that_leave_the_list_early(region):
-    nodes = east, west = region("east", "region-conflicts-max=5"), region("west")
-    group(east, west)
-    for node in nodes:
-        node.link.cut()
-    for node in nodes:
-        node.call("MSET", *(word for n in range(9) for word in (n, node.port)))
-    for node in nodes:
-        node.link.heal()
-    eventually(lambda: "raise region-conflicts-max" in warnings(east), "east warns")
-    assert "conflicts" not in warnings(west)

@@ -1,5 +1,6 @@
 """Rollbacks, copies and recoveries that leave active-active regions with different histories (R206)."""
 
+import re
 import shutil
 import time
 
@@ -55,8 +56,48 @@ def test_join_keeps_the_writes_that_the_other_side_has_forgotten(region):
     eventually(lambda: states(west)["east"] == "unreachable", "a removed region fetches nothing")
 
 
+def test_the_file_of_a_rollback_omits_what_one_region_had_confirmed(region):
+    nodes = east, west, north = region("east"), region("west"), region("north")
+    group(*nodes)
+    north.kill()
+    confirm(west, "INCRBY", "n", 100)
+    copy_volume(west)
+    start(north)
+    merge(*nodes)
+    roll_back(west)
+    for node in nodes:
+        node.link.cut()
+    start(west)
+    west.call("INCR", "n")
+    for node in nodes:
+        node.link.heal()
+    eventually(lambda: not is_ready(west), "west learns of it")
+    order(east, "TAKEOVER", "west")
+    rejoin(west, east)
+    replay(west, east)
+    assert east.call("GET", "n") == b"101"
+
+
+def test_a_merged_flush_is_one_mass_deletion(region):
+    nodes = east, west = region("east"), region("west", "region-history-max=1")
+    group(*nodes)
+    confirm(east, "MSET", *(word for n in range(9000) for word in (n, 1)))
+    for node in nodes:
+        node.link.cut()
+    east.call("FLUSHALL")
+    eventually(lambda: west.call("INCR", "n") and states(west)["east"] == "unreachable", "west detaches east")
+    for node in nodes:
+        node.link.heal()
+    eventually(lambda: west.call("DBSIZE") < 10 and states(west)["east"] == "connected", "they have merged", timeout=60)
+    west.terminate()
+    assert re.findall(r"keys (\d\d\d)\d -> ", run("restore", west.folder, "--deletions")[1]) == ["900"]
+
+
 def test_two_regions_with_different_histories_of_a_third_one_lose_neither(region):
-    east, west, north = region("east"), region("west"), region("north")
+    assert_both_histories_survive(region("east"), region("west"), region("north"))
+
+
+def assert_both_histories_survive(east, west, north):
     group(east, west, north)
     north.kill()
     copy_volume(west)

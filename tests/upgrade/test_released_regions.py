@@ -3,10 +3,11 @@
 import itertools
 
 import pytest
-from backups import run
+from backups import run, warnings
 from cluster import binary, eventually, is_free
 from resp_client import as_map, encode
-from test_active_regions import group
+from test_active_regions import group, refused
+from test_group_histories import assert_both_histories_survive
 from test_group_runbooks import assert_connected
 from test_rolling_upgrade import released, released_level  # noqa: F401
 from two_regions import confirmed, order, regions
@@ -103,11 +104,29 @@ def test_active_regions_merge_and_raise_their_versions_in_turn(make_cluster, arc
     for node in nodes:
         eventually(lambda: node.call("QUORATE", "UPGRADE", "NOW") and node.status()["level"] > level, "the version is raised")
         node.call("INCR", "views")
+        if node is east:
+            eventually(lambda: "west runs a lower cluster version" in warnings(east), "east warns")
+            refused(east, "TRYAGAIN .* another cluster version", "QUORATE", "REGION", "WRITERS", "home:", "west")
     for node in nodes:
         replicate(node)
     eventually(lambda: [node.call("GET", "views") for node in nodes] == [b"224"] * 2, "writes of both versions have merged")
     assert eventually(lambda: west.call("QPOP", "home:mail", 1000), "the home is reachable")[0][2] == b"to Ann"
     assert west.call("LOCK", "home:other", 1000) > facts["token"]
+
+
+@each_archive("regions/recovered")
+def test_regions_before_version_8_notice_different_histories(make_cluster, archive):
+    nodes = []
+    for name in ("east", "west", "north"):
+        cluster = make_cluster([make_regions.SECRET, f"region={name}", "upgrade-after=-1"])
+        unpack(archive, cluster.folder / "old")
+        assert run("restore", cluster.folder / "old" / "node1", "--data-dir", cluster.folder / "node1")[0] == 0
+        cluster.secret_file().write_bytes((cluster.folder / "node1" / "cluster-secret").read_bytes())
+        nodes += cluster.start(1).nodes
+        for line in ("CONFIG SET shard-logs shared", "FLUSHALL", "FUNCTION FLUSH"):
+            nodes[-1].call(*line.split())
+    assert_both_histories_survive(*nodes)
+    assert nodes[0].status()["level"] == 7
 
 
 def test_a_group_of_the_released_binary_is_upgraded_region_by_region(make_cluster, released, released_level):  # noqa: F811

@@ -19,6 +19,7 @@ enum Repr {
 
 impl SmallBytes {
     /// Copies `bytes`.
+    #[inline]
     pub fn new(bytes: &[u8]) -> Self {
         if bytes.len() > INLINE_LEN_MAX {
             return Self(Repr::Heap(bytes.into()));
@@ -29,6 +30,7 @@ impl SmallBytes {
     }
 
     /// The bytes.
+    #[inline]
     pub fn as_bytes(&self) -> &[u8] {
         match &self.0 {
             Repr::Inline { len, bytes } => &bytes[..usize::from(*len)],
@@ -37,6 +39,7 @@ impl SmallBytes {
     }
 
     /// Approximate heap usage in bytes.
+    #[inline]
     pub fn heap_bytes(&self) -> usize {
         /// The reference counts of the `Arc`, plus allocator overhead.
         const OVERHEAD_BYTES: usize = 16 + 8;
@@ -48,6 +51,7 @@ impl SmallBytes {
 }
 
 impl PartialEq for SmallBytes {
+    #[inline]
     fn eq(&self, other: &Self) -> bool {
         self.as_bytes() == other.as_bytes()
     }
@@ -56,13 +60,22 @@ impl PartialEq for SmallBytes {
 impl Eq for SmallBytes {}
 
 impl PartialOrd for SmallBytes {
+    #[inline]
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
 impl Ord for SmallBytes {
+    #[inline]
     fn cmp(&self, other: &Self) -> Ordering {
+        // The padding is zero, so different prefixes decide the order without a call of `memcmp`.
+        if let (Repr::Inline { bytes: a, .. }, Repr::Inline { bytes: b, .. }) = (&self.0, &other.0)
+            && let (Some(a), Some(b)) = (a.first_chunk(), b.first_chunk())
+            && a != b
+        {
+            return u128::from_be_bytes(*a).cmp(&u128::from_be_bytes(*b));
+        }
         self.as_bytes().cmp(other.as_bytes())
     }
 }
@@ -84,6 +97,21 @@ impl Footprint for SmallBytes {
         match &self.0 {
             Repr::Inline { .. } => {}
             Repr::Heap(bytes) => bytes.visit(visitor),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_order_is_that_of_the_bytes() {
+        let endings: [&[u8]; 5] = [b"", b"\0", b"\0\0", b"\0a", b"\xff"];
+        let texts =
+            Vec::from_iter((0..25).flat_map(|len| endings.map(|end| [&vec![b'a'; len], end].concat())));
+        for (a, b) in texts.iter().flat_map(|a| texts.iter().map(move |b| (a, b))) {
+            assert_eq!(SmallBytes::new(a).cmp(&SmallBytes::new(b)), a.cmp(b), "{a:?} and {b:?}");
         }
     }
 }

@@ -101,6 +101,10 @@ bugs! {
     LostRemovalUnlisted,
     /// In a large collection, the removal of a recently written member leaves no mark, although other regions have that member (R207).
     KnownMemberCountsAsNew,
+    /// A rebuild forgets the deletion of a key that another region still has (R207).
+    KnownKeyCountsAsNew,
+    /// A snapshot is written although conflicts that have left the list are in no file (R207).
+    ConflictsNotFlushed,
     /// A history is dropped without being folded, although another region has not seen its effects (R170).
     UnseenHistoryDropped,
     /// A key that a rebuild has dropped and meets again is not installed (R171).

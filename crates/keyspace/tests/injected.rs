@@ -45,6 +45,10 @@ const BUGS: &[(Bug, Test)] = &[
         Bug::KnownMemberCountsAsNew,
         Test::Rule(regions::merging::a_losing_removal_from_a_large_collection_is_listed),
     ),
+    (
+        Bug::KnownKeyCountsAsNew,
+        Test::Rule(regions::rebuilds::the_losing_deletion_of_a_new_key_is_listed_if_the_winner_had_the_key),
+    ),
     (Bug::UnseenHistoryDropped, Test::Rule(regions::merging::a_write_is_listed_however_late_it_loses)),
     (
         Bug::DroppedKeyStaysOutdated,

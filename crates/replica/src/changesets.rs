@@ -22,7 +22,7 @@ use quorate_keyspace::level::NEWEST;
 use quorate_keyspace::regions::{Changeset, RegionId};
 use tokio::sync::Notify;
 
-use crate::durable::durable;
+use crate::durable::{durable, write_atomically};
 
 /// The directory within the data directory.
 const DIRECTORY: &str = "changesets";
@@ -66,6 +66,8 @@ struct State {
     segments: BTreeMap<Start, Segment>,
     /// The size of the segments of each region.
     bytes: BTreeMap<RegionId, u64>,
+    /// The highest cluster version among the changesets of each region since the node has started.
+    levels: BTreeMap<RegionId, u16>,
     has_directory: bool,
     /// The last file that was read for each region.
     cache: BTreeMap<RegionId, VecDeque<Changeset>>,
@@ -179,6 +181,8 @@ impl Changesets {
         for changeset in changesets {
             let (region, number, bytes) =
                 (changeset.region(), changeset.number(), changeset.bytes().len() as u64);
+            let level = state.levels.entry(region).or_default();
+            *level = changeset.level().max(*level);
             let start = match state.segments.range((region, 0)..=(region, number)).next_back() {
                 Some((_, segment)) if segment.last >= number => continue,
                 Some((start, segment)) if segment.last + 1 == number && segment.written.is_none() => *start,
@@ -236,16 +240,7 @@ impl Changesets {
             bytes.put_u32_le(changeset.bytes().len() as u32);
             bytes.put_slice(changeset.bytes());
         }
-        let name = self.path(group, start, segment.last);
-        let path: Arc<Path> = name.with_extension("tmp").into();
-        let ops = vec![
-            Op::Create { path: path.to_path_buf(), len: 0 },
-            Op::Write { path: path.clone(), offset: 0, bufs: vec![bytes.freeze()] },
-            Op::Sync { path: path.clone() },
-            Op::Close { path: path.clone() },
-            Op::Rename { from: path.to_path_buf(), to: name },
-            Op::SyncDir { path: self.dir.to_path_buf() },
-        ];
+        let ops = write_atomically(self.path(group, start, segment.last), bytes.freeze());
         let written = segment.written.insert(Arc::default()).clone();
         self.disk.submit(
             Queue::Snapshot,
@@ -367,6 +362,12 @@ impl Changesets {
     #[must_use]
     pub fn bytes_of(&self, region: RegionId) -> u64 {
         self.state.borrow().bytes.get(&region).copied().unwrap_or(0)
+    }
+
+    /// The cluster version of a region, if a changeset of it was applied since the node has started.
+    #[must_use]
+    pub fn level_of(&self, region: RegionId) -> Option<u16> {
+        self.state.borrow().levels.get(&region).copied()
     }
 
     /// The disk and the data directory.

@@ -24,7 +24,7 @@
 //! | `raft` | openraft's storage, network and state machine; leader lease; membership; the RPC server |
 //! | `transport` | the cluster bus: framing, handshake, connections, Pub/Sub between nodes |
 //! | `identity` | node identity, detection of copied data directories, the cluster secret |
-//! | `changesets`, `snapshot` | the changesets of an active-active region; snapshot files |
+//! | `changesets`, `conflict_archive`, `snapshot` | the changesets and the older conflicts of an active-active region; snapshot files |
 //! | `clock`, `codec`, `timing` | the log's clock, encodings, Raft timeouts |
 //! | `types` | openraft's type configuration, members |
 //! | [`calendar`], `client`, `disk_space`, `durable`, `histogram`, `runtime`, `trace` | [`Client`], openraft's runtime, utilities |
@@ -54,6 +54,7 @@ mod changesets;
 pub(crate) mod client;
 mod clock;
 pub(crate) mod codec;
+mod conflict_archive;
 pub(crate) mod disk_space;
 pub(crate) mod durable;
 #[cfg(feature = "fuzzing")]
@@ -76,6 +77,7 @@ pub(crate) mod write;
 pub use changesets::Changesets;
 pub use client::{Client, OrderedCallback};
 pub use clock::Clock;
+pub use conflict_archive::{ArchivedConflicts, ConflictArchive};
 pub use disk_space::DiskSpace;
 pub use histogram::Histogram;
 pub use identity::Identity;

@@ -61,6 +61,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::changesets::Changesets;
 use crate::client::{Client, OrderedCallback};
+use crate::conflict_archive::ConflictArchive;
 use crate::histogram::Histogram;
 use crate::identity::Identity;
 use crate::raft::consensus::{Consensus, ReplicaFeed};
@@ -215,6 +216,7 @@ pub struct Replica {
 struct Shared {
     consensus: Consensus,
     changesets: Changesets,
+    conflict_archive: ConflictArchive,
     wakeup: Notify,
     /// Delivers read index responses to the event loop.
     read_indexes: mpsc::UnboundedSender<(u64, Option<ReadIndex>)>,
@@ -268,6 +270,7 @@ pub(crate) struct Inner {
     syncing: u64,
     snapshots: SnapshotStore,
     changesets: Changesets,
+    conflict_archive: ConflictArchive,
     growth: LogGrowth,
     /// The follower that holds back log compaction on this leader, and the bytes kept for it.
     log_kept: Option<(NodeId, u64)>,
@@ -370,6 +373,11 @@ impl Replica {
             applied_term: keyspace.term(),
             identity: consensus.identity.clone(),
             changesets: Changesets::open(consensus.env.disk.clone(), consensus.identity.dir(), &keyspace),
+            conflict_archive: ConflictArchive::open(
+                consensus.env.disk.clone(),
+                consensus.identity.dir(),
+                &keyspace,
+            ),
             keyspace: SharedKeyspace::new(keyspace),
             digests: Digests::default(),
             digest_history: consensus.digests.clone(),
@@ -424,6 +432,7 @@ impl Replica {
             }),
             consensus,
             changesets: inner.changesets.clone(),
+            conflict_archive: inner.conflict_archive.clone(),
             wakeup: Notify::new(),
             read_indexes: answers,
             inner: RefCell::new(inner),
@@ -456,6 +465,12 @@ impl Replica {
     #[must_use]
     pub fn changesets(&self) -> Changesets {
         self.shared.changesets.clone()
+    }
+
+    /// The conflicts that have left the list of an active-active region.
+    #[must_use]
+    pub fn conflict_archive(&self) -> ConflictArchive {
+        self.shared.conflict_archive.clone()
     }
 
     /// The memory budget that all queues of this node share.

@@ -305,7 +305,9 @@ getters! {
     region_history_max: u64 = "region-history-max" bytes;
     /// The most memory for the merge state of an active-active region; 0 means automatic.
     region_checkpoint_max: u64 = "region-checkpoint-max" bytes;
-    /// The most conflicts that are retained.
+    /// The most disk space for older conflicts.
+    region_conflicts_disk_max: u64 = "region-conflicts-disk-max" bytes;
+    /// The most conflicts that are retained in memory.
     region_conflicts_max: u64 = "region-conflicts-max" bytes;
     /// The most data that is retained for other regions.
     region_backlog_max: u64 = "region-backlog-max" bytes;

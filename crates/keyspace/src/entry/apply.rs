@@ -295,6 +295,7 @@ impl Keyspace {
             if may_have_changed {
                 self.serve_blocked(&run.unblock_context(), &mut run.replies, host);
             }
+            self.finish_element_in_region();
             run.commands += 1;
             if may_have_changed || self.meta.hash_key != hash_key {
                 return i + 1;
@@ -359,6 +360,7 @@ impl Keyspace {
             // Internal commands belong to no connection, so they do not end a run of rejected elements.
             run.is_rejecting = hash.is_none() || run.is_rejecting && lock_conflict::is_internal(element);
             self.serve_blocked(&run.unblock_context(), &mut run.replies, host);
+            self.finish_element_in_region();
             run.commands += 1;
         }
         elements.len()

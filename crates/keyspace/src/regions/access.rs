@@ -183,9 +183,9 @@ impl Keyspace {
     /// A short command can have a whole collection as its effect.
     fn has_too_many_effects(&self) -> bool {
         self.level().measures_contents
-            && self
-                .regions()
-                .is_some_and(|regions| regions.core.open.len() > self.settings.changes_bytes_max())
+            && self.regions().is_some_and(|regions| {
+                regions.closed_bytes + regions.core.open.len() > self.settings.changes_bytes_max()
+            })
     }
 
     #[inline(never)]

@@ -34,6 +34,8 @@ use crate::state::regions::{Link, MergeState, Phase, Regions, Target};
 /// A sweep visits at least this many keys. From cluster version 8 on, it visits fewer if the last one is less than `SWEEP_MS` ago.
 const SWEEP_KEYS: u64 = 8192;
 const SWEEP_MS: u64 = 100;
+/// Folding an effect on a large key costs as much as visiting this many keys.
+const KEYS_PER_EFFECT: u64 = 16;
 
 /// The leader's instructions for one exchange. Apply ignores whatever does not fit its state.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -205,11 +207,11 @@ impl Regions {
         self.discarded.extend(self.rebuild.take());
     }
 
-    /// Advances the fold points and sweeps.
+    /// Advances the fold points and sweeps. Returns whether the rebuild has left old effects that it could fold.
     ///
     /// A key that is missing and at rest needs no history in any state. From cluster version 8 on the checkpoint and the rebuild drop
     /// theirs, so that a key that has come and gone in a partition leaves nothing.
-    fn fold(&mut self, around: &Surroundings<'_>, keys_min: u64) {
+    fn fold(&mut self, around: &Surroundings<'_>, keys_min: u64) -> bool {
         let Self { core, live, checkpoint, rebuild, conflicts, bases, follows_merge_rules: prunes, .. } =
             self;
         let is_missing =
@@ -227,12 +229,13 @@ impl Regions {
                 checkpoint.keys.remove_if_blank(id);
             }
         };
+        let new_effects = live.keys.sweep.1;
         live.keys.sweep(keys_min, fold, |_, history| history.is_obsolete(&live.progress), prune);
-        let Some((rebuild, checkpoint)) = rebuild.as_mut().zip(checkpoint.as_mut()) else { return };
+        let Some((rebuild, checkpoint)) = rebuild.as_mut().zip(checkpoint.as_mut()) else { return false };
         rebuild.progress.advance(core.me);
         let has_ended = |hash, history: &KeyHistory| {
             let id = history.id(hash);
-            history.has_ended(rebuild.progress.point_ms, || checkpoint.keys.is_blank(id))
+            history.has_ended(&rebuild.progress, &checkpoint.progress, || checkpoint.keys.is_blank(id))
                 && is_missing(id)
                 && !live.keys.contains(id)
         };
@@ -240,10 +243,12 @@ impl Regions {
             &mut Fold::new(&rebuild.progress, around.rules, conflicts, bases, *prunes, Target::Rebuild),
             Vec::new(),
         );
+        fold.effects_max = fold.effects_max.max((keys_min / KEYS_PER_EFFECT + 2 * new_effects) as usize);
         rebuild.keys.sweep(keys_min, fold, has_ended, |id| ended.push((id.hash, id.db, Key::new(id.key))));
         for (hash, db, key) in ended {
             checkpoint.keys.remove_if_blank(KeyId { hash, db, key: key.as_bytes() });
         }
+        fold.is_behind
     }
 
     /// Detaches the regions that lag too far, and drops the checkpoint when none is detached.
@@ -259,16 +264,21 @@ impl Regions {
         }
     }
 
-    /// Replaces the live state by the rebuild, if that has all its changesets and the causes of its own. Returns whether the keys must be
-    /// installed at once, because the rebuild may have changed keys that are homed here.
-    fn finish_rebuild(&mut self, now_ms: u64) -> Option<bool> {
-        let mut rebuild = self.rebuild.take_if(|rebuild| {
+    /// Whether the rebuild has all changesets of the live state, and the causes of its own.
+    pub(super) fn has_rebuild_caught_up(&self) -> bool {
+        self.rebuild.as_ref().is_some_and(|rebuild| {
             let (progress, live) = (&rebuild.progress, &self.live.progress);
             live.peers.iter().all(|(region, peer)| progress.number_of(*region) >= peer.last.number)
                 && progress.peers.values().all(|peer| progress.has_causes_of(&peer.last))
                 && !rebuild.is_overfull(self.core.history_bytes_max)
-                && self.installing.is_none()
-        })?;
+        })
+    }
+
+    /// Replaces the live state by the rebuild, if that has caught up. Returns whether the keys must be installed at once, because the
+    /// rebuild may have changed keys that are homed here.
+    fn finish_rebuild(&mut self, now_ms: u64) -> Option<bool> {
+        let is_due = self.has_rebuild_caught_up() && self.installing.is_none();
+        let mut rebuild = self.rebuild.take_if(|_| is_due)?;
         let is_urgent = !self.follows_merge_rules
             || !self.live.progress.is_settled(self.core.me)
             || self.live.progress.has_leaving();
@@ -410,8 +420,9 @@ impl Keyspace {
         self.update_keys(lagging);
         let mut is_urgent = None;
         self.with_regions(|regions, around| {
-            regions.fold(around, sweep_keys);
-            is_urgent = regions.finish_rebuild(now_ms);
+            if !regions.fold(around, sweep_keys) {
+                is_urgent = regions.finish_rebuild(now_ms);
+            }
             let notes = std::mem::take(&mut regions.live.notes);
             around.notes.extend(notes.iter_from(0).flat_map(from_bytes));
             regions.detach_laggards();

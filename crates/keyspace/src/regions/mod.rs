@@ -15,10 +15,11 @@
 //! | `config` | the table, the users and the functions in a changeset |
 //! | `copy` | the first copy of a new region |
 //! | `void` | the writes of a removed region as commands |
-//! | `status` | what operators see |
+//! | `status`, `conflicts` | what operators see |
 
 mod access;
 mod config;
+mod conflicts;
 mod copy;
 mod exchange;
 mod install;
@@ -41,17 +42,19 @@ pub use crate::state::regions::changeset::{Changeset, ChangesetError, Vector};
 pub use crate::state::regions::conflicts::{LostValue, Reason};
 pub use crate::state::regions::table::{Destination, Placement, REGIONS_MAX, RegionId, Scope, TableId};
 pub use crate::state::regions::{LAST_UNKNOWN, Link, LinkState, Regions, Target};
+pub use conflicts::{ConflictReport, Write};
 pub use copy::RegionCopy;
 pub use exchange::Exchange;
 pub use membership::{Change, NewRegion};
 pub use plan::{Inbox, Inboxes, Plan};
-pub use status::{ConflictReport, Position, RegionReport, Write};
+pub use status::{Position, RegionReport};
 pub use void::VoidWrites;
 
 /// The name of the internal command. Its arguments are an encoded [`Request`], and the byte strings that the request describes.
 pub const COMMAND: &[u8] = b"\0region";
 
-const NO_GROUP: CommandError = CommandError::fixed(
+/// The error in a cluster that is no region.
+pub const NO_GROUP: CommandError = CommandError::fixed(
     "ERR this cluster is not one of several active-active regions: see QUORATE REGION JOIN",
 );
 

@@ -10,8 +10,6 @@ use crate::state::regions::{Phase, Regions, Target};
 
 /// An exchange carries about this many bytes of changesets for each state. That bounds the pause of clients.
 const BYTES_MAX: usize = 256 << 10;
-/// A rebuild costs more for each byte. From cluster version 8 on, it gets this much beyond twice the new writes.
-const REBUILD_BYTES: usize = 12 << 10;
 /// The memory of an effect in a history, as a multiple of its size in a changeset.
 const EXPANSION: u64 = 4;
 
@@ -38,7 +36,7 @@ pub struct Plan {
     pub has_work: bool,
     /// More changesets are ready than the exchange carries.
     pub is_behind: bool,
-    /// A rebuild is being installed, so the exchange is due at once.
+    /// A rebuild folds its last effects or is being installed, so the exchange is due at once.
     pub is_installing: bool,
 }
 
@@ -120,9 +118,10 @@ impl Regions {
             && !progress.is_next(header)
     }
 
-    /// Plans an exchange at `now_ms`. This region has closed about `written` bytes since the last one. The caller completes [`Plan::exchange`].
+    /// Plans an exchange at `now_ms`. The caller completes [`Plan::exchange`]. From cluster version 8 on, a rebuild gets about
+    /// `rebuild_bytes`, and twice what the live state gets.
     #[must_use]
-    pub fn plan(&self, inboxes: &Inboxes, now_ms: u64, written: usize) -> Plan {
+    pub fn plan(&self, inboxes: &Inboxes, now_ms: u64, rebuild_bytes: usize) -> Plan {
         let (mut plan, me, mut required) = (Plan::default(), self.core.me, self.core.required.clone());
         let mut live = Forecast {
             target: Target::Live,
@@ -146,7 +145,7 @@ impl Regions {
                     progress: rebuild.progress.clone(),
                     bytes: 0,
                     bytes_max: if self.follows_merge_rules {
-                        (REBUILD_BYTES + 2 * (live.bytes + written)).min(BYTES_MAX)
+                        (rebuild_bytes + 2 * live.bytes).min(BYTES_MAX)
                     } else {
                         BYTES_MAX
                     },
@@ -182,7 +181,7 @@ impl Regions {
                 });
             }
         }
-        plan.is_installing = self.installing.is_some();
+        plan.is_installing = self.installing.is_some() || self.has_rebuild_caught_up();
         plan.has_work = plan.exchange.starts_rebuild
             || plan.changesets.iter().any(|changeset| !changeset.is_empty())
             || !self.core.open.is_empty()

@@ -15,7 +15,7 @@ use crate::state::regions::run::Stored;
 use crate::state::regions::table::{Placement, Scope};
 
 /// A changeset closes early at this size, which bounds the pause in the regions that apply it.
-const OPEN_BYTES_MAX: usize = 12 << 10;
+const OPEN_BYTES_MAX: usize = 8 << 10;
 const OPEN_BYTES_MAX_BELOW_8: usize = 256 << 10;
 
 impl WriteCtx<'_> {
@@ -101,11 +101,28 @@ impl Keyspace {
     pub(crate) fn begin_entry_in_region(&mut self) {
         let follows_merge_rules = self.level().follows_merge_rules;
         let Some(regions) = &mut self.observers.regions else { return };
-        // A caller that stores changesets has taken those of the last entry.
+        // A caller that stores changesets and conflicts has taken those of the last entry.
         regions.outbox.clear();
+        regions.conflicts.evicted.clear();
         if std::mem::replace(&mut regions.follows_merge_rules, follows_merge_rules) != follows_merge_rules {
             self.refresh_regions();
             self.send_own_captures();
+        }
+    }
+
+    /// Called after each command or transaction, because one entry may have a pipeline of a megabyte.
+    #[inline]
+    pub(crate) fn finish_element_in_region(&mut self) {
+        if self
+            .regions()
+            .is_some_and(|regions| regions.follows_merge_rules && regions.core.open.len() >= OPEN_BYTES_MAX)
+        {
+            self.record_changes();
+            self.observers
+                .regions
+                .iter_mut()
+                .for_each(|regions| regions.closed_bytes += regions.core.open.len());
+            self.close_changeset();
         }
     }
 
@@ -115,7 +132,7 @@ impl Keyspace {
         let Some(regions) = &mut self.observers.regions else { return };
         regions.core.forgotten_session =
             regions.core.forgotten_session.max(self.meta.sessions.take_last_dropped());
-        (regions.recorder.element, regions.recorder.installed) = Default::default();
+        (regions.recorder.element, regions.recorder.installed, regions.closed_bytes) = Default::default();
         regions.count_bases(&self.databases, entry_bytes);
         if regions.core.open.len()
             >= if regions.follows_merge_rules { OPEN_BYTES_MAX } else { OPEN_BYTES_MAX_BELOW_8 }

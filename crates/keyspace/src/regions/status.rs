@@ -1,12 +1,9 @@
 //! What operators and the node see of the region state.
 
-use quorate_data::error::CommandError;
 use quorate_inject::{Bug, is_injected};
 
-use crate::state::keyspace::Keyspace;
 use crate::state::regions::changeset::number_in;
-use crate::state::regions::conflicts::{LostValue, Reason};
-use crate::state::regions::effect::Effect;
+use crate::state::regions::conflicts::Reason;
 use crate::state::regions::progress::{Peer, Presence};
 use crate::state::regions::table::{RegionId, RegionSet};
 use crate::state::regions::{Link, LinkState, Phase, Regions};
@@ -43,38 +40,6 @@ pub struct Position {
     pub received: (u64, u64),
     /// The number and the closing time of the last whole changeset, which may be in a rebuild.
     pub closed: (u64, u64),
-}
-
-/// One side of a conflict.
-#[derive(Clone, Debug)]
-pub struct Write {
-    /// The name of its region.
-    pub region: String,
-    /// Its time, in Unix milliseconds.
-    pub time_ms: u64,
-    /// Its effect, as a command line.
-    pub command: Vec<Vec<u8>>,
-}
-
-/// An entry of `QUORATE REGION CONFLICTS`.
-#[derive(Clone, Debug)]
-pub struct ConflictReport {
-    /// Its number in this region, from 1.
-    pub id: u64,
-    /// The database of the key.
-    pub db: usize,
-    /// The key.
-    pub key: Vec<u8>,
-    /// Why the write has lost.
-    pub reason: Reason,
-    /// The last write that has lost.
-    pub loser: Write,
-    /// The number of writes of its region that have lost with it, including itself.
-    pub writes: u64,
-    /// What was overwritten.
-    pub value: LostValue,
-    /// The write that has won, if a single one has.
-    pub winner: Option<Write>,
 }
 
 impl Regions {
@@ -116,11 +81,16 @@ impl Regions {
         self.peers_of(region).any(|peer| peer.contradicts(position.closed))
     }
 
-    /// The number of conflicts so far, and how many of them have left the list.
+    /// Whether [`Self::has_other_history`] can recognize a rollback after its changesets are dropped.
     #[must_use]
-    pub fn conflict_totals(&self) -> (u64, u64) {
-        let count = self.conflicts.totals.count;
-        (count, count - self.conflicts.list.len() as u64)
+    pub fn records_pauses(&self) -> bool {
+        self.follows_merge_rules
+    }
+
+    /// The number of conflicts so far.
+    #[must_use]
+    pub fn conflict_total(&self) -> u64 {
+        self.conflicts.totals.count
     }
 
     /// The members that the leader asks before it evicts a shared key.
@@ -345,48 +315,5 @@ impl Regions {
             .filter(|((_, other), _)| *other == reason)
             .map(|(_, count)| count)
             .sum()
-    }
-}
-
-impl Keyspace {
-    /// Up to `count` conflicts whose key `is_wanted` accepts, from an ID on or else from the oldest that is retained.
-    ///
-    /// # Errors
-    /// If this cluster is no region, or the conflict with that ID is no longer retained.
-    pub fn conflicts(
-        &self,
-        from: Option<u64>,
-        count: usize,
-        mut is_wanted: impl FnMut(&[u8]) -> bool,
-    ) -> Result<Vec<ConflictReport>, CommandError> {
-        let regions = self.regions().ok_or(super::NO_GROUP)?;
-        let list = &regions.conflicts.list;
-        let oldest = regions.conflicts.totals.count + 1 - list.len() as u64;
-        let skipped = from.map_or(Some(0), |from| from.max(1).checked_sub(oldest));
-        let skipped = skipped.ok_or_else(|| {
-            CommandError::new(format!("LOST the oldest conflict that is retained has the ID {oldest}"))
-        })?;
-        let all = (oldest + skipped..).zip(list.range(list.len().min(skipped as usize)..list.len()));
-        let reports = all.filter(|(_, conflict)| is_wanted(conflict.key.as_bytes())).take(count).map(
-            |(id, conflict)| {
-                let key = conflict.key.as_bytes();
-                let write = |effect: &Effect| Write {
-                    region: regions.name_of(effect.region()),
-                    time_ms: effect.time_ms,
-                    command: effect.command_line(key, &self.settings.rules),
-                };
-                ConflictReport {
-                    id,
-                    db: conflict.db,
-                    key: key.to_vec(),
-                    reason: conflict.reason,
-                    loser: write(&conflict.loser),
-                    writes: conflict.writes,
-                    value: conflict.value.clone(),
-                    winner: conflict.winner.as_ref().map(write),
-                }
-            },
-        );
-        Ok(reports.collect())
     }
 }

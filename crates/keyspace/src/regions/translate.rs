@@ -133,6 +133,9 @@ struct KeyEffects<'a> {
     /// The key's expiry time after the command.
     expiry_ms: u64,
     is_conditional: bool,
+    /// The same, also for a homed key. The replay of void writes needs that for the values and the TTLs of locks.
+    has_condition: bool,
+    follows_merge_rules: bool,
     /// See [`NOT_REPLAYED`].
     is_replayed: bool,
     /// The operation that writes a member, if that is not the usual one.
@@ -244,10 +247,21 @@ impl<'a> Cause<'a> {
         let new = new.filter(|record| !is_past(record.expire_at_ms(), time_ms));
         let expiry_ms = new.map_or(0, Record::expire_at_ms);
         // A deletion that has found nothing has taken nothing.
-        let is_conditional = self.is_conditional && is_shared && (new.is_some() || old_expiry_ms.is_some());
+        let has_condition = self.is_conditional && (new.is_some() || old_expiry_ms.is_some());
+        let (is_conditional, follows_merge_rules) = (has_condition && is_shared, self.follows_merge_rules);
         let member_op = if let Region::Extreme(op) = self.translation { Some(op) } else { None };
         let is_replayed = self.is_replayed(key, new.map(|record| &record.value), is_capture_target);
-        let out = &mut KeyEffects { list, scratch, rules, expiry_ms, is_conditional, is_replayed, member_op };
+        let out = &mut KeyEffects {
+            list,
+            scratch,
+            rules,
+            expiry_ms,
+            is_conditional,
+            has_condition,
+            follows_merge_rules,
+            is_replayed,
+            member_op,
+        };
         let (old, new, args) = (
             key.value.as_ref().filter(|_| old_expiry_ms.is_some()),
             new.map(|record| &record.value),
@@ -329,7 +343,14 @@ impl<'a> Cause<'a> {
                 None => {
                     let is_eviction = self.follows_merge_rules && self.effects.lost == Repeat::Eviction;
                     out.is_conditional &= !is_eviction;
-                    out.put(if is_eviction { Op::Evict } else { Op::Del }, &[]);
+                    // The replay of a void release recognizes a newer lock by its expiry time.
+                    let old_ms = old_expiry_ms
+                        .filter(|ms| *ms != 0 && follows_merge_rules && has_condition && !is_eviction)
+                        .map(text);
+                    out.put(
+                        if is_eviction { Op::Evict } else { Op::Del },
+                        old_ms.as_ref().map(SmallBytes::as_bytes).as_slice(),
+                    );
                     return;
                 }
             }
@@ -432,8 +453,10 @@ fn member_ops(value: &Value) -> Option<[Op; 2]> {
 /// Each method returns false if it cannot describe the change.
 impl KeyEffects<'_> {
     fn put(&mut self, op: Op, args: &[&[u8]]) -> bool {
+        let is_conditional = self.is_conditional
+            || self.has_condition && self.follows_merge_rules && matches!(op, Op::Put | Op::Ttl);
         let code = op as u8
-            | if self.is_conditional { CONDITIONAL } else { 0 }
+            | if is_conditional { CONDITIONAL } else { 0 }
             | if self.is_replayed { 0 } else { NOT_REPLAYED };
         self.list.push(encode(self.scratch, code, self.expiry_ms, args));
         true
@@ -469,8 +492,9 @@ impl KeyEffects<'_> {
             count = count + usize::from(after.is_some()) - usize::from(before.is_some());
             match (before, after, new) {
                 (before, after, _) if before == after => {}
-                (Some((before, _)), Some((after, ms)), _) if before == after => {
-                    _ = out.put(Op::MemberTtl, &[name, b"", text(ms).as_bytes()])
+                (Some((before, old_ms)), Some((after, ms)), _) if before == after => {
+                    let old = if out.follows_merge_rules { text(old_ms) } else { SmallBytes::new(b"") };
+                    _ = out.put(Op::MemberTtl, &[name, old.as_bytes(), text(ms).as_bytes()])
                 }
                 (_, Some(_), Some(new)) => _ = out.member(new, name),
                 _ => gone.push(name.to_vec()),

@@ -33,6 +33,7 @@ pub(crate) struct Group {
     pub(crate) history_bytes_max: u64,
     /// A small inbox makes a rebuild take many exchanges.
     pub(crate) inbox_len_max: usize,
+    pub(crate) rebuild_bytes: usize,
     level: u16,
     cut: BTreeSet<(usize, usize)>,
 }
@@ -56,6 +57,7 @@ impl Group {
             now_ms: START_MS,
             history_bytes_max: 1 << 30,
             inbox_len_max: usize::MAX,
+            rebuild_bytes: 12 << 10,
             level,
             cut: BTreeSet::new(),
         };
@@ -203,7 +205,7 @@ impl Group {
         let mut plan = state.plan(
             &Inboxes::from_iter(state.wanted().into_iter().map(inbox)),
             self.now_ms + 1 + region.skew_ms,
-            0,
+            self.rebuild_bytes,
         );
         (plan.exchange.history_bytes_max, plan.exchange.conflicts_max) = (self.history_bytes_max, 100_000);
         let changesets = Vec::from_iter(plan.changesets.iter().map(Changeset::bytes));

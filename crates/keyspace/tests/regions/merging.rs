@@ -21,11 +21,15 @@ fn installing() -> Group {
     group.settle();
     detach(&mut group, WEST);
     run_many(&mut group, WEST, (0..KEYS).map(|n| format!("SET k{n} 5")).chain(["DEL gone".to_owned()]));
+    group.pass(1000, 100);
     group.heal();
-    while !group.regions[EAST].state().is_installing() {
+    for _ in 0..100 {
         group.pass(100, 100);
+        if group.regions[EAST].state().is_installing() {
+            return group;
+        }
     }
-    group
+    panic!("east installs nothing in slices");
 }
 
 #[test]
@@ -126,6 +130,7 @@ fn many_histories_change_their_layout_and_survive_a_restart() {
     group.restart(EAST);
     run_many(&mut group, EAST, (0..160_000).map(|n| format!("DEL k{n}")));
     group.run(WEST, "INCR k169999");
+    group.rebuild_bytes = 256 << 10;
     group.heal();
     assert_eq!([group.merged("DBSIZE"), group.read(EAST, "GET k169999")], ["10001", "\"2\""]);
 }
@@ -284,7 +289,37 @@ fn the_marks_of_a_collection_go_in_slices_and_do_not_grow_with_short_lived_membe
         group.pass(500, 100);
     }
     let sizes = merge_with_restarts(&mut group);
-    assert!(sizes.iter().all(|bytes| *bytes < most * 3 / 2), "{most}: {sizes:?}");
+    // The peak includes unfolded effects. A mark for each of these members would take 2.7 times as much.
+    assert!(sizes.iter().all(|bytes| *bytes < most * 7 / 4), "{most}: {sizes:?}");
+}
+
+#[test]
+fn one_long_pipeline_merges_in_slices_and_lists_all_its_conflicts() {
+    let mut group = with_large_hash();
+    run_many(&mut group, WEST, (0..KEYS).map(|n| format!("HSET h f{n} 2")));
+    assert!(group.regions[WEST].changesets.values().all(|changeset| changeset.bytes().len() < 9000));
+    group.pass(5000, 500);
+    group.heal();
+    let totals = Vec::from_iter((0..100).map(|_| {
+        group.pass(100, 100);
+        group.regions[EAST].state().conflict_total()
+    }));
+    assert!(totals.windows(2).all(|pair| pair[1] - pair[0] < 2000), "{totals:?}");
+    assert_eq!(group.merged("HMGET h f0 f8999"), r#"["2", "2"]"#);
+    assert_eq!([EAST, WEST].map(|r| group.conflicts(r).len()), [KEYS; 2]);
+}
+
+#[test]
+fn a_rebuild_ends_while_another_region_keeps_a_key_busy() {
+    let mut group = Group::new(2);
+    detach(&mut group, WEST);
+    group.heal();
+    for _ in 0..20 {
+        run_many(&mut group, WEST, (0..700).map(|_| "INCR n".to_owned()));
+        group.pass(100, 100);
+    }
+    assert_eq!(group.read(EAST, "EXISTS n"), "1");
+    assert_eq!(group.merged("GET n"), r#""14000""#);
 }
 
 #[test]

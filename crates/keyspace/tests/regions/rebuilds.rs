@@ -19,6 +19,23 @@ pub(crate) fn a_key_that_has_ended_and_returned_is_installed() {
 }
 
 #[test]
+pub(crate) fn the_losing_deletion_of_a_new_key_is_listed_if_the_winner_had_the_key() {
+    let mut group = Group::new(3);
+    detach(&mut group, WEST);
+    group.run(EAST, "SET seen 1");
+    group.pass(3000, 100);
+    detach(&mut group, NORTH);
+    group.run(EAST, "DEL seen");
+    group.pass(30_000, 500);
+    assert_eq!(group.run(NORTH, "INCR seen"), "2");
+    group.inbox_len_max = 6;
+    assert_eq!(group.merged("GET seen"), r#""1""#);
+    for r in [EAST, WEST, NORTH] {
+        assert!(group.conflicts(r).contains(&"overwritten east: DEL seen".into()), "region {r}");
+    }
+}
+
+#[test]
 pub(crate) fn a_second_rebuild_applies_each_write_once() {
     let mut group = Group::new(3);
     group.isolate(NORTH);

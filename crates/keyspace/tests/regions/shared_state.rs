@@ -107,11 +107,15 @@ fn take_over_from_east(group: &mut Group) -> Vec<Vec<Vec<u8>>> {
     writes.into_iter().flatten().map(line).collect()
 }
 
+/// Returns the errors.
+fn try_replay(group: &mut Group, lines: &[Vec<Vec<u8>>]) -> Vec<String> {
+    let replies =
+        lines.iter().map(|line| group.run_args(WEST, &Vec::from_iter(line.iter().map(Vec::as_slice))));
+    replies.filter(|reply| reply.starts_with('-')).collect()
+}
+
 fn replay(group: &mut Group, lines: &[Vec<Vec<u8>>]) {
-    for line in lines {
-        let reply = group.run_args(WEST, &Vec::from_iter(line.iter().map(Vec::as_slice)));
-        assert!(!reply.starts_with('-'), "{}: {reply}", line.join(&b' ').escape_ascii());
-    }
+    assert_eq!(try_replay(group, lines), [""; 0]);
 }
 
 #[test]
@@ -190,6 +194,10 @@ fn the_replay_skips_a_retried_request_and_adds_the_void_jobs() {
 /// Runs `before` for both regions, `void` in east while it is cut off, and `newer` in west after its takeover. Then it replays the file.
 /// An underscore stands for a space within an argument, and TOKEN for the number with which the last reply has begun.
 fn replayed(before: &[&str], void: &[&str], newer: &[&str]) -> Group {
+    replayed_with_conflicts(before, void, newer, 0)
+}
+
+fn replayed_with_conflicts(before: &[&str], void: &[&str], newer: &[&str], count: usize) -> Group {
     let (mut group, mut token) = (Group::new(2), String::new());
     let mut run = |group: &mut Group, r, lines: &[&str]| {
         for line in lines {
@@ -206,7 +214,11 @@ fn replayed(before: &[&str], void: &[&str], newer: &[&str]) -> Group {
     run(&mut group, EAST, void);
     let lines = take_over_from_east(&mut group);
     run(&mut group, WEST, newer);
-    replay(&mut group, &lines);
+    let errors = try_replay(&mut group, &lines);
+    assert!(
+        errors.len() == count && errors.iter().all(|error| error.starts_with("-CONFLICT")),
+        "{void:?}: {errors:?}"
+    );
     group.pass(500, 100);
     group
 }
@@ -231,6 +243,79 @@ fn the_replay_keeps_newer_locks_entries_and_elements() {
         ["l", "home:l"].map(|key| group.read(WEST, &format!("LRANGE {key} 0 -1"))),
         [r#"["c", "A", "b"]"#; 2]
     );
+}
+
+#[test]
+fn a_ttl_that_has_ended_removes_nothing_newer() {
+    // Before the partition, void, newer; then whether the key exists, and the number of conflicts.
+    let cases = [
+        ("HSET k f 1; EXPIRE k 5", "EXPIRE k 3", "EXPIRE k 900", 1, 0),
+        ("HSET k f 1; EXPIRE k 5", "EXPIRE k 3", "PERSIST k", 1, 0),
+        ("HSET k f 1; EXPIRE k 5", "PERSIST k; EXPIRE k 3", "EXPIRE k 900", 1, 0),
+        ("HSET k f 1; EXPIRE k 900", "PERSIST k; EXPIRE k 3", "", 0, 0),
+        ("HSET k f 1", "EXPIRE k 3", "", 0, 0),
+        ("", "SET k a NX EX 1", "SET k b NX EX 900", 1, 1),
+        ("", "SET k a NX EX 1; DEL k", "SET k b NX EX 900", 1, 2),
+        ("", "SET k a NX EX 900; DEL k", "", 0, 0),
+        ("", "SET k a; SET k b EX 900; SET k c EX 1", "", 0, 0),
+        ("SET k a NX EX 3", "DELEX k IFEQ a", "SET k b NX EX 900", 1, 1),
+        ("SET k a NX EX 900", "DELEX k IFEQ a", "", 0, 0),
+        ("SET k a EX 900", "DEL k", "EXPIRE k 999", 0, 0),
+        ("HSETEX k EX 5 FIELDS 1 f 1", "HEXPIRE k 3 FIELDS 1 f", "HEXPIRE k 900 FIELDS 1 f", 1, 0),
+        ("HSETEX k EX 5 FIELDS 1 f 1", "HEXPIRE k 3 FIELDS 1 f", "HSET k f 2", 1, 0),
+        ("HSETEX k EX 900 FIELDS 1 f 1", "HEXPIRE k 3 FIELDS 1 f", "", 0, 0),
+        ("HSETEX k EX 5 FIELDS 1 f 1", "HINCRBY k f 1", "HPERSIST k FIELDS 1 f", 1, 0),
+        ("", "HSETEX k EX 1 FIELDS 1 f 1", "HSET k f 2", 1, 1),
+        ("", "SADD k m; SEXPIRE k 1 MEMBERS 1 m", "SADDEX k EX 900 MEMBERS 1 m", 1, 1),
+        ("", "SETNX k a; EXPIRE k 1", "SET k b EX 900", 1, 1),
+        ("", "INCR k; EXPIRE k 1; INCR k", "SET k 1 EX 900", 1, 2),
+        ("", "RPUSH k a; EXPIRE k 1; LPOP k", "RPUSH k b; EXPIRE k 900", 1, 1),
+        ("SET k a EX 900", "SET k b EX 1; DEL k", "", 0, 1),
+        ("SET k a NX EX 3", "EXPIRE k 900 GT; DELEX k IFEQ a", "SET k b NX EX 100", 1, 1),
+        ("HSETEX k EX 3 FIELDS 1 f 1", "HPERSIST k FIELDS 1 f", "", 0, 1),
+        ("HSETEX k EX 3 FIELDS 1 f 1", "HINCRBY k f 1; HPERSIST k FIELDS 1 f", "", 1, 1),
+        ("ZADD k 1 m", "ZEXPIRE k 1 MEMBERS 1 m", "", 0, 0),
+        ("QADD home:k job; EXPIRE home:k 3", "PERSIST home:k", "", 0, 1),
+        ("XADD k 1 f 1; EXPIRE k 3", "XADD k 2 f 2", "", 0, 0),
+    ];
+    for ((before, void, newer, exists, conflicts), key) in
+        cases.into_iter().flat_map(|it| [(it, " k"), (it, " home:k")])
+    {
+        let lines = [before, void, newer].map(|lines| lines.replace(" k", key));
+        let [before, void, newer] =
+            lines.each_ref().map(|lines| Vec::from_iter(lines.split_terminator("; ")));
+        let mut group = replayed_with_conflicts(&before, &void, &newer, conflicts);
+        assert_eq!(group.read(WEST, "EXISTS k home:k"), exists.to_string(), "{before:?} {void:?} {newer:?}");
+    }
+}
+
+#[test]
+fn a_failed_step_does_not_end_the_replay_of_a_request() {
+    let mut group = Group::new(2);
+    let session = group.run(EAST, "ONCE");
+    group.settle();
+    group.cut(EAST, WEST);
+    group.run(EAST, &format!("ONCE {session} 1; HSETEX h EX 900 FIELDS 1 f 1; SADD s a; INCR n"));
+    let lines = take_over_from_east(&mut group);
+    group.run(WEST, "MSET h 1 s 1");
+    assert!(try_replay(&mut group, &lines).concat().contains("WRONGTYPE"));
+    assert_eq!(group.read(WEST, "GET n"), r#""1""#);
+}
+
+#[test]
+fn the_replay_has_a_client_s_replacement_of_a_derived_job() {
+    let mut group = Group::new(2);
+    group.run_args(EAST, &[b"QADD", b"home:cron", b"QADD home:q old ID j", b"CALL", b"DELAY", b"1000"]);
+    group.pass(500, 100);
+    group.cut(EAST, WEST);
+    group.pass(1000, 100);
+    group.run(EAST, "QADD home:q fresh ID j REPLACE");
+    let lines = take_over_from_east(&mut group);
+    replay(&mut group, &lines);
+    let first = group.run(WEST, "QPOP home:q 9000");
+    let token = String::from_iter(first.trim_start_matches('[').chars().take_while(char::is_ascii_digit));
+    let jobs = first + &group.run(WEST, &format!("QACK home:q {token}; QPOP home:q 9000"));
+    assert_eq!(jobs.matches("fresh").count(), 1, "{jobs}");
 }
 
 #[test]

@@ -404,7 +404,9 @@ impl Replica {
             keyspace.install_metadata(inner.keyspace.shard_metadata());
         }
         inner.changesets.follow(&mut keyspace);
+        inner.conflict_archive.follow(&mut keyspace);
         inner.changesets.flush();
+        inner.conflict_archive.flush();
         *inner.keyspace.exclusive() = keyspace;
         self.note_clock(inner);
         let index = inner.keyspace.index();
@@ -451,6 +453,7 @@ impl Inner {
         let last_log_id = (index > 0 || self.applied_term > 0).then(|| log_id(self.applied_term, index));
         let meta = SnapshotMeta { last_log_id, last_membership: self.membership.clone() };
         self.changesets.flush();
+        self.conflict_archive.flush();
         let writer = self.snapshots.create(&meta);
         self.keyspace.exclusive().snapshot_begin();
         let version = self.keyspace.version();

@@ -1,20 +1,13 @@
 //! The forms of `QUORATE REGION` for active-active regions.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_keyspace::acl::{Acl, User};
-use quorate_keyspace::command::lookup;
-use quorate_keyspace::glob::Glob;
-use quorate_keyspace::regions::{
-    Change, ConflictReport, LAST_UNKNOWN, LostValue, NewRegion, Regions, Request,
-};
+use quorate_keyspace::regions::{Change, LAST_UNKNOWN, NewRegion, Regions, Request};
 use quorate_keyspace::{CommandError, Keyspace, Reply};
 use quorate_resp::Value;
 
-use super::count;
-use crate::connection::Connection;
 use crate::node::Node;
 use crate::regions::identity::{ANY_REGION, Membership};
 use crate::regions::link::{Link, secret};
@@ -33,8 +26,6 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
 const CHUNK_BYTES: usize = 256 << 10;
 /// A join fails if the clock of the primary region is further ahead.
 const CLOCK_WAIT_MAX_MS: u64 = 60_000;
-/// The default and the highest COUNT of CONFLICTS.
-const CONFLICTS: (u64, u64) = (100, 10_000);
 
 fn refusal(text: impl std::fmt::Display) -> CommandError {
     CommandError::new(format!("ERR {text}"))
@@ -241,14 +232,17 @@ pub(super) async fn change(node: &Node, change: Change, is_forced: bool) -> Resu
         _ => &[],
     };
     // Keys whose writers change are unavailable until all regions have confirmed the change.
-    let is_down = |region: &&ActiveRegion| {
-        region.state == "unreachable" && region.role != "removed" && !leaving.contains(&region.name)
-    };
-    if let Some(region) =
-        node.active_regions().regions.iter().find(is_down).filter(|_| !matches!(change, Change::Takeover(_)))
-    {
+    let stays = |region: &ActiveRegion| region.role != "removed" && !leaving.contains(&region.name);
+    for region in node.active_regions().regions.into_iter().filter(stays) {
+        let obstacle = match region.state {
+            _ if matches!(change, Change::Takeover(_)) => break,
+            "unreachable" => "is unreachable",
+            "diverged" => "has diverged",
+            state if state == "newer" || region.is_older => "runs another cluster version",
+            _ => continue,
+        };
         return Err(CommandError::new(format!(
-            "TRYAGAIN region {} is unreachable. Nothing was changed",
+            "TRYAGAIN region {} {obstacle}. Nothing was changed",
             region.name
         )));
     }
@@ -338,78 +332,4 @@ pub(super) fn info(node: &Node, out: &mut String) {
         "quorate_unsettled_keys:{keys}\r\nquorate_unsettled_bytes:{bytes}\r\nquorate_changeset_bytes:{}\r\n",
         all.retained_bytes
     );
-}
-
-/// `CONFLICTS [FROM id] [MATCH pattern] [COUNT count]`. A user sees the conflicts of the keys that it may GET.
-pub(super) async fn conflicts(
-    node: &Node,
-    connection: &Rc<Connection>,
-    options: &[Vec<u8>],
-) -> Result<Vec<ConflictReport>, CommandError> {
-    let ((pairs, rest), mut from, mut pattern, mut most) =
-        (options.as_chunks(), None, b"*".to_vec(), CONFLICTS.0);
-    for [option, value] in pairs {
-        match &option.to_ascii_lowercase()[..] {
-            b"from" => from = Some(count(value)?),
-            b"match" => pattern.clone_from(value),
-            b"count" => most = count(value)?.min(CONFLICTS.1),
-            _ => return Err(CommandError::SYNTAX),
-        }
-    }
-    if !rest.is_empty() {
-        return Err(CommandError::SYNTAX);
-    }
-    let (users, user, get) = (
-        node.access.users(),
-        connection.auth.user.get(),
-        lookup(b"get").expect("GET is in the command table"),
-    );
-    let list = move |k: &Keyspace| {
-        let glob = Glob::new(&pattern);
-        k.conflicts(from, most as usize, |key| {
-            glob.matches(key).unwrap_or(false) && users.check(user, get, &[b"GET", key]).is_ok()
-        })
-    };
-    node.replica.with_keyspace_on_executor(list).await
-}
-
-pub(super) fn reply_conflicts(conflicts: &[ConflictReport], reply: &mut Reply<'_>) {
-    reply.array(conflicts.len());
-    for conflict in conflicts {
-        let (loser, winner) = (&conflict.loser, conflict.winner.as_ref());
-        let (value, dump) = match &conflict.value {
-            LostValue::None => (None, None),
-            LostValue::Text(bytes) => (Some(&bytes[..]), None),
-            LostValue::Dump(bytes) => (None, Some(&bytes[..])),
-        };
-        let text = |reply: &mut Reply<'_>, name: &str, bytes: Option<&[u8]>| {
-            reply.bulk(name.as_bytes());
-            match bytes {
-                Some(bytes) => reply.bulk(bytes),
-                None => reply.null(),
-            }
-        };
-        let number = |reply: &mut Reply<'_>, name: &str, number: u64| {
-            reply.bulk(name.as_bytes());
-            reply.int(number as i64);
-        };
-        let line = |reply: &mut Reply<'_>, name: &str, words: &[Vec<u8>]| {
-            reply.bulk(name.as_bytes());
-            reply.array(words.len());
-            words.iter().for_each(|word| reply.bulk(word));
-        };
-        reply.map(12);
-        number(reply, "id", conflict.id);
-        number(reply, "db", conflict.db as u64);
-        text(reply, "key", Some(&conflict.key));
-        text(reply, "reason", Some(conflict.reason.name().as_bytes()));
-        text(reply, "region", Some(loser.region.as_bytes()));
-        number(reply, "time-ms", loser.time_ms);
-        line(reply, "command", &loser.command);
-        number(reply, "writes", conflict.writes);
-        text(reply, "value", value);
-        text(reply, "dump", dump);
-        text(reply, "winner-region", winner.map(|winner| winner.region.as_bytes()));
-        line(reply, "winner-command", winner.map_or(&[], |winner| &winner.command));
-    }
 }

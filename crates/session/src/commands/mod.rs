@@ -25,6 +25,7 @@ pub(crate) mod client;
 mod client_filter;
 mod cluster;
 pub(crate) mod config;
+mod conflicts;
 pub(crate) mod debug;
 mod drain;
 mod failover;

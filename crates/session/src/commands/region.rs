@@ -6,7 +6,7 @@ use quorate_keyspace::regions::{Change, Placement};
 use quorate_keyspace::{CommandError, Reply};
 
 use super::table::Task;
-use super::{active_regions, admin};
+use super::{active_regions, admin, conflicts};
 use crate::connection::Connection;
 use crate::connection::describe::text;
 use crate::dispatch::LOADING;
@@ -44,9 +44,9 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
         (Some("writers"), 1) => {
             return connection.reply(&mut |reply| active_regions::list_writers(&node, reply));
         }
-        (Some("conflicts"), _) => match active_regions::conflicts(&node, &connection, &args[3..]).await {
+        (Some("conflicts"), _) => match conflicts::conflicts(&node, &connection, &args[3..]).await {
             Ok(conflicts) => {
-                return connection.reply(&mut |reply| active_regions::reply_conflicts(&conflicts, reply));
+                return connection.reply(&mut |reply| conflicts::reply_conflicts(&conflicts, reply));
             }
             Err(error) => Err(error),
         },

@@ -44,7 +44,7 @@ use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::CommandError;
 use quorate_keyspace::acl::Acl;
 use quorate_keyspace::state::renames::Renames;
-use quorate_replica::{Changesets, Histogram, Member, NodeId, RaftView, Replica, Tracer};
+use quorate_replica::{Changesets, ConflictArchive, Histogram, Member, NodeId, RaftView, Replica, Tracer};
 use quorate_resp::{BULK_BYTES_MAX, Limits};
 use quorate_txn::{Gateway, TxnState};
 use tokio::sync::{Notify, Semaphore};
@@ -126,6 +126,7 @@ pub struct Node {
     /// The node's part in an active-active region, and the changesets that it retains.
     pub(crate) regions: RegionService,
     pub(crate) changesets: Changesets,
+    pub(crate) conflict_archive: ConflictArchive,
 }
 
 /// Process-level measurements and services. The server binary provides them, and a simulation uses the defaults.
@@ -278,6 +279,7 @@ impl Node {
             )),
             regions,
             changesets: replica.changesets(),
+            conflict_archive: replica.conflict_archive(),
             is_configured: Cell::new(false),
             is_witness: cluster.is_witness(),
             renamed: Renames::new(config.renamed_commands()).into(),

@@ -164,8 +164,26 @@ impl Node {
         if number == 0 || number >= own.0 {
             return number == 0 || (number, checksum) == own;
         }
-        let next = self.changesets.read(me, number + 1, 1);
-        next.first().is_none_or(|next| next.previous() == checksum)
+        !self.follows_other_changeset(me, position)
+    }
+
+    /// Whether this node retains the changeset after a position, and that has another predecessor.
+    fn follows_other_changeset(&self, region: RegionId, position: Position) -> bool {
+        let (number, checksum) = position.received;
+        self.changesets.read(region, number + 1, 1).first().is_some_and(|next| next.previous() != checksum)
+    }
+
+    /// Whether a position is known to belong to another history of a region. Cluster version 7 records no pauses, so it needs the checksums.
+    fn has_other_history(&self, regions: &Regions, region: RegionId, position: Position) -> bool {
+        let (own, other) = (regions.received_of(region), position.received);
+        // After a JOIN, the node may still have later changesets, which are void.
+        let is_stored = || regions.retained().get(&region).is_some_and(|(_, last)| other.0 < *last);
+        regions.has_other_history(region, position)
+            || other.0 > 0
+                && (own.0 == other.0 && own != other
+                    || !regions.records_pauses()
+                        && is_stored()
+                        && self.follows_other_changeset(region, position))
     }
 
     /// Whether another region has changesets of this one that it has not written. This node may lag, so it checks twice.
@@ -237,7 +255,7 @@ impl Node {
                 let differs = if region == me {
                     lacks_history
                 } else {
-                    regions.has_other_history(region, of_caller(region))
+                    self.has_other_history(regions, region, of_caller(region))
                 };
                 (region, Known { position, is_member: regions.is_member(region), differs })
             };
@@ -302,7 +320,7 @@ impl Link {
         }
         for (region, known) in answer.regions.iter_mut().filter(|(region, _)| **region != answer.region) {
             known.differs |=
-                node.with_regions(|it| it.has_other_history(*region, known.position)) == Some(true);
+                node.with_regions(|it| node.has_other_history(it, *region, known.position)) == Some(true);
         }
         if node.with_regions(|regions| regions.exchanges() && !regions.was_removed(answer.region))
             == Some(true)

@@ -163,5 +163,17 @@ pub(crate) async fn run(node: Rc<Node>) {
             clock::sleep(CHECK_INTERVAL).await;
         }
     };
-    tokio::join!(leading, feeds::fill_gaps(&node), removal::watch(&node), eviction::ask_other_regions(&node));
+    let trimming = async {
+        loop {
+            node.conflict_archive.trim(node.config.region_conflicts_disk_max());
+            clock::sleep(CHECK_INTERVAL).await;
+        }
+    };
+    tokio::join!(
+        leading,
+        trimming,
+        feeds::fill_gaps(&node),
+        removal::watch(&node),
+        eviction::ask_other_regions(&node)
+    );
 }

@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::regions::{Changeset, Position, RegionId, Regions, Request, VoidWrites};
+use quorate_keyspace::regions::{
+    Changeset, LinkState, Position, RegionId, RegionReport, Regions, Request, VoidWrites,
+};
 use quorate_keyspace::{CommandError, fork_time_of};
 use quorate_replica::recovery::void_file::VoidFile;
 
@@ -168,12 +170,25 @@ impl Node {
             Membership::Removed if was_rolled_back && !is_forced => return Err(OTHER_HISTORY),
             Membership::Removed => vec![self.void_after(Some(position))],
         };
+        if !was_rolled_back && voids[0].since_ms.is_none() {
+            // The members agree on one history of this region, which has all that any of them had confirmed.
+            let members = answer.regions.iter().filter(|(_, known)| known.is_member);
+            let confirmed = members.filter_map(|(member, _)| self.with_regions(|it| it.seen_by(*member, me)));
+            voids[0].first = voids[0].first.max(confirmed.max().unwrap_or(0).min(position.closed.0) + 1);
+        }
+        // Without pauses, the evidence of another history goes with the changesets that the group drops after the removal.
+        let may_differ = self.with_regions(|regions| {
+            let has_diverged =
+                |it: &RegionReport| it.link.state == LinkState::Diverged && answer.of(it.id).is_member;
+            !regions.records_pauses() && regions.reports().iter().any(has_diverged)
+        });
         // This region may have the only copy of the writes of one that was removed with it.
         let others = self.with_regions(Regions::retained).unwrap_or_default();
         for (region, (floor, last)) in others.into_iter().filter(|(region, _)| *region != self.me()) {
             let valid = match answer.of(region) {
                 known if known.differs => 0,
                 known if known.is_member || answer.region == ANY_REGION => u64::MAX,
+                _ if may_differ == Some(true) => 0,
                 known => known.position.closed.0,
             };
             voids.extend((valid < last).then(|| Void {

@@ -12,10 +12,10 @@ pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
 /// A greater difference between two regions' clocks is a warning.
 const CLOCK_OFFSET_MAX_MS: u64 = 1000;
 
-/// A conflict that leaves the list within about this time causes a warning, which lasts for the second one.
+/// A conflict that is deleted within about this time causes a warning, which lasts for the second one.
 const TURNOVER: (Duration, Duration) = (Duration::from_secs(600), Duration::from_secs(3600));
 
-/// Notices conflicts that leave the list soon after they have entered it.
+/// Notices conflicts that are deleted soon after they were listed.
 #[derive(Default)]
 pub(super) struct Turnover {
     /// The start of the current interval, and the number of conflicts then.
@@ -24,8 +24,8 @@ pub(super) struct Turnover {
 }
 
 impl Turnover {
-    /// Takes [`Regions::conflict_totals`].
-    fn is_too_fast(&mut self, (count, dropped): (u64, u64)) -> bool {
+    /// Takes the IDs of the newest conflict, and of the last one that was deleted.
+    fn is_too_fast(&mut self, count: u64, dropped: u64) -> bool {
         if self.start.take_if(|(_, before)| *before < dropped).is_some() {
             self.overflowed = Some(Instant::now());
         }
@@ -52,6 +52,8 @@ pub struct ActiveRegion {
     pub clock_offset_ms: i64,
     /// How many of its writes have lost.
     pub conflicts: u64,
+    /// It has a lower cluster version, so it applies no writes of this region.
+    pub is_older: bool,
 }
 
 /// The state of an active-active region.
@@ -114,6 +116,11 @@ impl Node {
             backlog_bytes: self.changesets.bytes_after(me, report.confirmed),
             clock_offset_ms,
             conflicts: report.conflicts,
+            is_older: matches!(state, "connected" | "relayed")
+                && self
+                    .changesets
+                    .level_of(report.id)
+                    .is_some_and(|level| Some(level) < self.changesets.level_of(me)),
         }
     }
 }
@@ -151,6 +158,9 @@ pub(super) fn warning(node: &Node, has_gap: bool) -> Option<String> {
                 cause(name)
             ),
             "newer" => format!("region {name} runs a higher cluster version: upgrade this region"),
+            _ if region.is_older => format!(
+                "region {name} runs a lower cluster version, and applies no writes of this one: upgrade it"
+            ),
             _ if region.clock_offset_ms.unsigned_abs() > CLOCK_OFFSET_MAX_MS => {
                 let side = if region.clock_offset_ms > 0 { "ahead of" } else { "behind" };
                 format!(
@@ -173,11 +183,12 @@ pub(super) fn warning(node: &Node, has_gap: bool) -> Option<String> {
             false => format!("region {name} was removed, but still accepts writes: stop its clients, and send it QUORATE REGION JOIN"),
         });
     }
-    if node.with_regions(|it| node.regions.turnover.borrow_mut().is_too_fast(it.conflict_totals()))
-        == Some(true)
+    if node.with_regions(|it| {
+        node.regions.turnover.borrow_mut().is_too_fast(it.conflict_total(), node.conflict_archive.trimmed())
+    }) == Some(true)
     {
         warnings.push(
-            "conflicts have left the list within minutes, perhaps unread: raise region-conflicts-max"
+            "conflicts were deleted within minutes, perhaps unread: raise region-conflicts-disk-max"
                 .to_owned(),
         );
     }

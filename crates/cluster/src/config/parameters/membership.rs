@@ -50,8 +50,11 @@ pub(super) const MEMBERSHIP: &[Parameter] = &[
          until the regions have merged. 0 means the largest of `maxmemory`, `queue-memory-limit` and 1 GB.",
     ),
     node("region-conflicts-max", count(1, INT_MAX), "100000").doc(
-        "Sets how many conflicts `QUORATE REGION CONFLICTS` retains. They also take at most 64 MB, or 640 bytes times \
+        "Sets how many conflicts `QUORATE REGION CONFLICTS` retains in memory. They also take at most 64 MB, or 640 bytes times \
          this number if that is more.",
+    ),
+    node("region-conflicts-disk-max", bytes(0, i64::MAX), "1gb").doc(
+        "Sets how much disk space this node uses for the conflicts beyond `region-conflicts-max`. It deletes the oldest first.",
     ),
     node("region-arbiter", Kind::Text, "").at_start().doc(
         "Lists the client addresses of the arbiter, a separate cluster at a third site, separated by spaces or commas; \

@@ -3,6 +3,7 @@
 //! The target has received other writes meanwhile, so a command changes as little as possible. The effects of one millisecond form one
 //! write, which therefore has whole transactions. A ONCE request is a write of its own, which the target skips if it has executed a retry.
 
+mod expiries;
 mod queues;
 mod scripts;
 
@@ -22,10 +23,11 @@ use crate::state::regions::effect::{Effect, Op, dump, encode, number};
 use crate::state::regions::marks::Place;
 use crate::state::regions::note::{NOTE_DB, Note};
 use crate::state::regions::run::only_removes;
+use expiries::{Expiries, Lifetime};
 use queues::VoidQueues;
 use scripts::{
-    ADD_ENTRY, EXPIRE_MEMBER, Line, REPLACE_ELEMENT, RESTORE_IF_EXPIRED, WRITE, Write, fits_script, script,
-    unless_retried,
+    ADD_ENTRY, EXPIRE, EXPIRE_MEMBER, INCREMENT_MEMBER, Line, REMOVE, REPLACE_ELEMENT, RESTORE_IF_EXPIRED,
+    SET_MEMBER, WRITE, Write, fits_script, script, unless_retried,
 };
 
 /// An expiry time that has passed.
@@ -44,6 +46,8 @@ pub struct VoidWrites {
     queues: VoidQueues,
     /// The keys that are locks. Cluster version 7 does not mark their effects.
     locks: BTreeSet<(usize, Vec<u8>)>,
+    /// The counterparts of `buffers` and `count` for [`Self::scan`].
+    scanned: (Buffers, u64),
     expiries: Expiries,
     /// The keys that have got a TTL or a whole value.
     keys: BTreeMap<(usize, Vec<u8>), ChangedKey>,
@@ -59,6 +63,8 @@ struct ChangedKey {
     old_ms: u64,
     /// Whether the end of the file restores it if it has expired, once that is known.
     is_restored: Option<bool>,
+    /// The expiry time of the whole value that the file has written so far, or 0, and whether that write had a condition.
+    written: Option<(u64, bool)>,
 }
 
 /// The command that creates a key as the removed region has it, if it has expired at `old_ms` in the target.
@@ -71,49 +77,15 @@ fn restore_if_expired(keyspace: &Keyspace, db: usize, key: &[u8], old_ms: u64) -
         .filter(fits_script)
 }
 
-/// A key with its database, or one of its members.
-type Item = (usize, Vec<u8>, Option<Vec<u8>>);
-
-/// The last expiry time that each key and member got before it ended. An earlier one may have passed by the time of the replay.
-#[derive(Default)]
-struct Expiries {
-    buffers: Buffers,
-    count: u64,
-    /// For each life of an item: the number of its first effect, and its last expiry time.
-    lives: BTreeMap<Item, Vec<(u64, u64)>>,
-}
-
-impl Expiries {
-    fn note(&mut self, item: Item, is_new: bool, time_ms: u64, expiry_ms: u64) {
-        if expiry_ms == 0 && !self.lives.contains_key(&item) {
-            return;
-        }
-        let lives = self.lives.entry(item).or_default();
-        match lives.last_mut() {
-            Some((_, last_ms)) if !is_new && !is_past(*last_ms, time_ms) => *last_ms = expiry_ms,
-            _ => lives.push((self.count, expiry_ms)),
-        }
-    }
-
-    /// What becomes of the expiry time of the effect with this number.
-    fn last(&self, item: &Item, count: u64, expiry_ms: u64) -> u64 {
-        let lives = self.lives.get(item).filter(|_| expiry_ms != 0).map_or(&[][..], Vec::as_slice);
-        lives[..lives.partition_point(|(first, _)| *first <= count)]
-            .last()
-            .map_or(expiry_ms, |(_, last_ms)| *last_ms)
-    }
-}
-
 impl VoidWrites {
     /// Reads the TTLs of the next changeset. All changesets pass here before the first goes to [`Self::push`].
     pub fn scan(&mut self, changeset: &Changeset) {
-        let expiries = &mut self.expiries;
-        let Some(body) = expiries.buffers.complete(changeset) else { return };
+        let Some(body) = self.scanned.0.complete(changeset) else { return };
         let origin = Arc::default();
         for (db, key, time_ms, bytes) in parse_body(&body).1.filter(|(db, ..)| *db != NOTE_DB) {
             let effect = Effect { origin: Arc::clone(&origin), time_ms, bytes: SmallBytes::new(bytes) };
-            let (op, (expiry_ms, args)) = (effect.op(), effect.parse());
-            expiries.count += 1;
+            let (op, (_, args)) = (effect.op(), effect.parse());
+            self.scanned.1 += 1;
             if !effect.is_replayed() {
                 continue;
             }
@@ -121,17 +93,9 @@ impl VoidWrites {
                 self.keys.insert((db, key.to_vec()), ChangedKey::default());
             } else if op == Op::Ttl {
                 let old_ms = if args.is_empty() { LONG_AGO_MS } else { number(&args, 0) };
-                self.keys.entry((db, key.to_vec())).or_insert(ChangedKey { old_ms, is_restored: None });
+                self.keys.entry((db, key.to_vec())).or_insert(ChangedKey { old_ms, ..ChangedKey::default() });
             }
-            expiries.note((db, key.to_vec(), None), op.is_whole(), time_ms, expiry_ms);
-            if let Place::Member(member) = Place::of(op, &args) {
-                expiries.note(
-                    (db, key.to_vec(), Some(member.to_vec())),
-                    op.is_deletion(),
-                    time_ms,
-                    number(&args, 2),
-                );
-            }
+            self.expiries.add(db, key, &effect, self.scanned.1);
         }
     }
 
@@ -178,7 +142,8 @@ impl VoidWrites {
                     if changeset.header.closed_ms >= since_ms && !self.queues.in_inherited_job =>
                 {
                     let line =
-                        guarded_write(&line, self.old_expiry(keyspace, db, &line[1]), 0).unwrap_or(line);
+                        guarded_write(&line, self.old_expiry(keyspace, db, &line[1]), Lifetime::default())
+                            .unwrap_or(line);
                     match writes.last_mut() {
                         Some(write) => write.push((db, line)),
                         None => writes.push(vec![(db, line)]),
@@ -208,7 +173,8 @@ impl VoidWrites {
 
     /// The first argument of the scripts on a key.
     fn old_expiry(&mut self, keyspace: &Keyspace, db: usize, key: &[u8]) -> u64 {
-        let Some(ChangedKey { old_ms: old_ms @ 1.., is_restored }) = self.keys.get_mut(&(db, key.to_vec()))
+        let Some(ChangedKey { old_ms: old_ms @ 1.., is_restored, .. }) =
+            self.keys.get_mut(&(db, key.to_vec()))
         else {
             return 0;
         };
@@ -218,20 +184,9 @@ impl VoidWrites {
     }
 
     fn lines(&mut self, keyspace: &Keyspace, db: usize, key: &[u8], effect: &Effect) -> Vec<Line> {
-        let (op, (expiry_ms, args), rules) = (effect.op(), effect.parse(), &keyspace.settings.rules);
-        let expiry_ms = self.expiries.last(&(db, key.to_vec(), None), self.count, expiry_ms);
-        let expire_member = match Place::of(op, &args) {
-            Place::Member(member) if op == Op::MemberTtl || number(&args, 2) != 0 => {
-                let ms = self.expiries.last(
-                    &(db, key.to_vec(), Some(member.to_vec())),
-                    self.count,
-                    number(&args, 2),
-                );
-                Some(script(EXPIRE_MEMBER, key, [member, ms.to_string().as_bytes()]))
-            }
-            _ => None,
-        };
-        let (at, expiry) = ((db, key.to_vec()), expiry_ms.to_string());
+        let (op, (_, args), rules) = (effect.op(), effect.parse(), &keyspace.settings.rules);
+        let (at, lifetime) = ((db, key.to_vec()), self.expiries.of(db, key, None, self.count));
+        let expiry_ms = lifetime.expiry_ms;
         let whole = args.first().filter(|_| op == Op::Put).and_then(|whole| take_whole(whole, rules));
         let was_lock = self.locks.remove(&at);
         match (op, &whole) {
@@ -240,20 +195,47 @@ impl VoidWrites {
             (_, Some(Value::Lock(_))) => _ = self.locks.insert(at),
             _ if self.queues.in_inherited_job || op == Op::Del && was_lock => {}
             (Op::Invalid | Op::Evict | Op::XProducer | Op::XGroups | Op::XSetId, _) => {}
-            (Op::MemberTtl, _) => return Vec::from_iter(expire_member),
+            (Op::Ttl, _) => {
+                let is_lost = self.old_expiry(keyspace, db, key) == 0 && keyspace.record(db, key).is_some();
+                let changed = self.keys.entry(at).or_default();
+                let has_condition = effect.is_conditional() || changed.written.is_some_and(|(_, had)| had);
+                let times = [
+                    if is_lost { changed.old_ms } else { 0 },
+                    expiry_ms,
+                    number(&args, 0),
+                    has_condition.into(),
+                ]
+                .map(text);
+                return vec![script(EXPIRE, key, times.iter().map(Vec::as_slice))];
+            }
             // XGROUP CREATE has made it, perhaps in the target too.
             (_, Some(value @ Value::Stream(stream))) if stream.entries_added() == 0 => {
                 let (old, payload) = (LONG_AGO_MS.to_string(), dump(value).unwrap_or_default());
-                return vec![script(RESTORE_IF_EXPIRED, key, [old.as_bytes(), expiry.as_bytes(), &payload])];
+                return vec![script(RESTORE_IF_EXPIRED, key, [old.as_bytes(), &text(expiry_ms), &payload])];
+            }
+            _ if op.is_whole() => {
+                let last =
+                    Effect { bytes: encode(&mut Vec::new(), op as u8, expiry_ms, &args), ..effect.clone() };
+                let (line, new) = (
+                    last.command_line(key, rules),
+                    (op == Op::Put).then_some((expiry_ms, effect.is_conditional())),
+                );
+                let before = std::mem::replace(&mut self.keys.entry(at).or_default().written, new);
+                let before = before.filter(|(ms, _)| !is_past(*ms, effect.time_ms));
+                return vec![guarded_whole(effect, &line, expiry_ms, before).unwrap_or(line)];
             }
             _ => {
-                let old_ms = self.old_expiry(keyspace, db, key);
-                let effect =
-                    Effect { bytes: encode(&mut Vec::new(), op as u8, expiry_ms, &args), ..effect.clone() };
-                let lines = effect.executable_lines(key, rules).into_iter();
+                let (old_ms, lines) =
+                    (self.old_expiry(keyspace, db, key), effect.executable_lines(key, rules));
+                if let Place::Member(member) = Place::of(op, &args)
+                    && let ms = self.expiries.of(db, key, Some(member), self.count).expiry_ms
+                    && (op == Op::MemberTtl || !op.is_deletion() && ms.max(number(&args, 2)) > 0)
+                {
+                    return member_lines(effect, &lines[0], part_args(old_ms, lifetime), ms);
+                }
                 return lines
-                    .map(|line| guarded(&effect, &line, old_ms).unwrap_or(line))
-                    .chain(expire_member)
+                    .into_iter()
+                    .map(|line| guarded(effect, &line, old_ms, lifetime).unwrap_or(line))
                     .collect();
             }
         }
@@ -271,22 +253,63 @@ impl VoidWrites {
     }
 }
 
-/// The script that executes the command of an effect, if it needs one.
-fn guarded(effect: &Effect, line: &Line, old_ms: u64) -> Option<Line> {
-    let ((expiry_ms, args), old) = (effect.parse(), old_ms.to_string());
-    let call = |source, rest: &[&[u8]]| {
-        Some(script(source, &line[1], [&[old.as_bytes()], rest].concat())).filter(fits_script)
-    };
-    match effect.op() {
-        Op::XAdd => call(ADD_ENTRY, &Vec::from_iter(line[2..].iter().map(Vec::as_slice))),
-        Op::LReplace => call(REPLACE_ELEMENT, args.get(..3)?),
-        op if only_removes(op) || matches!(op, Op::Put | Op::Ttl) => None,
-        _ => guarded_write(line, old_ms, expiry_ms),
-    }
+/// The first arguments of a script that changes a part of a key.
+fn part_args(old_ms: u64, lifetime: Lifetime) -> [Vec<u8>; 3] {
+    [old_ms, lifetime.expiry_ms, lifetime.is_inherited.into()].map(text)
 }
 
-fn guarded_write(line: &Line, old_ms: u64, expiry_ms: u64) -> Option<Line> {
-    let times = [old_ms, expiry_ms].map(|ms| ms.to_string().into_bytes());
-    let args = times.iter().chain(&line[..1]).chain(&line[2..]).map(Vec::as_slice);
-    (old_ms.max(expiry_ms) > 0 && fits_script(line)).then(|| script(WRITE, &line[1], args))
+/// The script that executes the command of an effect on a part of a key, if it needs one.
+fn guarded(effect: &Effect, line: &Line, old_ms: u64, lifetime: Lifetime) -> Option<Line> {
+    let head = part_args(old_ms, lifetime);
+    let call = match effect.op() {
+        Op::XAdd => script(ADD_ENTRY, &line[1], head.iter().chain(&line[2..]).map(Vec::as_slice)),
+        Op::LReplace => {
+            script(REPLACE_ELEMENT, &line[1], [&[&head[0][..]], effect.parse().1.get(..3)?].concat())
+        }
+        op if only_removes(op) => return None,
+        _ => return guarded_write(line, old_ms, lifetime),
+    };
+    Some(call).filter(fits_script)
+}
+
+/// The same for a new value that lasts until `expiry_ms`, or for a delete. `before` is [`ChangedKey::written`].
+fn guarded_whole(effect: &Effect, line: &Line, expiry_ms: u64, before: Option<(u64, bool)>) -> Option<Line> {
+    let (first_ms, args) = effect.parse();
+    let (from_ms, expected_ms) = match (effect.op(), before) {
+        (Op::Put, _) if expiry_ms == 0 => return None,
+        (Op::Put, Some((ms, _))) => (expiry_ms, ms),
+        // Unless the TTL came later, no existing key has the expected time.
+        (Op::Put, None) => (expiry_ms, first_ms.min(LONG_AGO_MS)),
+        (_, Some((ms @ 1.., true))) => (LONG_AGO_MS, ms),
+        _ => (LONG_AGO_MS, Some(number(&args, 0)).filter(|ms| *ms != 0)?),
+    };
+    with_command(REMOVE, &[0, from_ms, expected_ms].map(text), line)
+}
+
+fn guarded_write(line: &Line, old_ms: u64, lifetime: Lifetime) -> Option<Line> {
+    (old_ms.max(lifetime.expiry_ms) > 0).then(|| with_command(WRITE, &part_args(old_ms, lifetime), line))?
+}
+
+/// The commands for an effect on a member that lasts until `expiry_ms`.
+fn member_lines(effect: &Effect, line: &Line, head: [Vec<u8>; 3], expiry_ms: u64) -> Vec<Line> {
+    let args = effect.parse().1;
+    let head = |earlier_ms| [&head[..], &[args[0].to_vec(), text(expiry_ms), text(earlier_ms)]].concat();
+    let expire = |old_ms| script(EXPIRE_MEMBER, &line[1], head(old_ms).iter().map(Vec::as_slice));
+    let source = match effect.op() {
+        Op::MemberTtl => return vec![expire(number(&args, 1))],
+        Op::HIncrBy | Op::HIncrByFloat | Op::ZIncrBy => INCREMENT_MEMBER,
+        _ => SET_MEMBER,
+    };
+    with_command(source, &head(number(&args, 2)), line)
+        .map_or_else(|| vec![line.clone(), expire(0)], |call| vec![call])
+}
+
+/// The call of a script whose last arguments are a command without its key, if that fits.
+fn with_command(source: &[u8], head: &[Vec<u8>], line: &Line) -> Option<Line> {
+    let args = head.iter().chain(&line[..1]).chain(&line[2..]).map(Vec::as_slice);
+    fits_script(line).then(|| script(source, &line[1], args))
+}
+
+fn text(ms: u64) -> Vec<u8> {
+    ms.to_string().into_bytes()
 }

@@ -68,6 +68,9 @@ impl VoidQueues {
         for (number, is_added) in undo.jobs() {
             if self.in_inherited_job {
                 changed.derived_jobs.extend(is_added.then_some(number));
+            } else if undo.job(number).zip(redo.job(number)).is_some_and(|(old, new)| old.task != new.task) {
+                changed.derived_jobs.remove(&number);
+                changed.jobs.insert(number);
             } else if !changed.derived_jobs.contains(&number) && !is_released(number) {
                 changed.jobs.insert(number);
             }

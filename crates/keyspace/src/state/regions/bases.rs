@@ -73,7 +73,9 @@ impl Regions {
     /// Compares the changed keys, after an entry of `entry_bytes`.
     pub(crate) fn count_bases(&mut self, databases: &[Database], entry_bytes: usize) {
         /// A merge changes a large value all over, and comparing it whole would pause clients again and again.
-        const MERGE_WORK_MAX: usize = 1 << 18;
+        const MERGE_WORK_MAX: usize = 1 << 16;
+        /// Such a partial comparison finds little that is new, so it counts as this much more work.
+        const PARTIAL_FACTOR: usize = 8;
         let Self { live, checkpoint, rebuild, installing, bases, .. } = self;
         let is_merging = rebuild.is_some() || installing.is_some();
         let work_max = if is_merging { MERGE_WORK_MAX } else { VALUE_WORK_MAX };
@@ -108,7 +110,9 @@ impl Regions {
                 true => at_least_estimate(change.released, oldest),
                 false => change.released,
             };
-            (bases.bytes, bases.debt) = (bases.bytes + bytes, bases.debt + LOOKUP_WORK + change.work);
+            let factor = if is_merging && change.work > work_max { PARTIAL_FACTOR } else { 1 };
+            (bases.bytes, bases.debt) =
+                (bases.bytes + bytes, bases.debt + LOOKUP_WORK + factor * change.work);
             bases.counted.insert((hash, db), (key, bytes));
         }
     }

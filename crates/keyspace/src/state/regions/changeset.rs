@@ -150,7 +150,8 @@ impl Changeset {
     }
 
     /// The cluster version at which it was closed.
-    pub(crate) fn level(&self) -> u16 {
+    #[must_use]
+    pub fn level(&self) -> u16 {
         self.bytes.first_chunk().map_or(0, |level| u16::from_le_bytes(*level))
     }
 

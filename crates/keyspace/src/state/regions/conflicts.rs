@@ -53,6 +53,15 @@ pub enum LostValue {
     Dump(Vec<u8>),
 }
 
+impl LostValue {
+    pub(crate) fn bytes(&self) -> usize {
+        match self {
+            Self::None => 0,
+            Self::Text(bytes) | Self::Dump(bytes) => bytes.len(),
+        }
+    }
+}
+
 /// A write that has lost.
 #[derive(Clone, Debug)]
 pub(crate) struct Conflict {
@@ -68,12 +77,8 @@ pub(crate) struct Conflict {
 
 impl Conflict {
     fn bytes(&self) -> usize {
-        let value = match &self.value {
-            LostValue::None => 0,
-            LostValue::Text(bytes) | LostValue::Dump(bytes) => bytes.len(),
-        };
         let effects = self.winner.iter().chain([&self.loser]).map(|effect| effect.bytes.as_bytes().len());
-        CONFLICT_BYTES + self.key.as_bytes().len() + value + effects.sum::<usize>()
+        CONFLICT_BYTES + self.key.as_bytes().len() + self.value.bytes() + effects.sum::<usize>()
     }
 }
 
@@ -94,6 +99,8 @@ pub(crate) struct Conflicts {
     pub(crate) totals: Totals,
     pub(crate) list: Tree<Arc<Conflict>>,
     bytes: usize,
+    /// Those that have left the list in the current entry, for the node's files; not replicated.
+    pub(crate) evicted: Vec<Arc<Conflict>>,
 }
 
 impl Conflicts {
@@ -105,8 +112,13 @@ impl Conflicts {
         self.restore(conflict);
         while self.list.len() > 1 && (self.list.len() as u64 > self.totals.len_max || self.bytes > bytes_max)
         {
-            self.bytes -= self.list.remove(0).map_or(0, |oldest| oldest.bytes());
+            self.evicted.extend(self.list.remove(0).inspect(|oldest| self.bytes -= oldest.bytes()));
         }
+    }
+
+    /// The ID of the first conflict in the list.
+    pub(crate) fn oldest_id(&self) -> u64 {
+        self.totals.count + 1 - self.list.len() as u64
     }
 
     /// Appends a conflict that is already counted.

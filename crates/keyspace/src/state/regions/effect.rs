@@ -281,6 +281,7 @@ impl Effect {
                     line(name, &[expiry.as_bytes(), &payload, b"REPLACE", b"ABSTTL"])
                 }
             },
+            (Op::Del, _) => line(name, &[]),
             (Op::Ttl, _) if expiry_ms == 0 => line("persist", &[]),
             (Op::Ttl, _) => line("pexpireat", &[expiry.as_bytes()]),
             (Op::SetBits, [offset, b"1", bit]) => line(name, &[offset, bit]),

@@ -31,14 +31,17 @@ const SPLIT_LEN: usize = 160_000;
 /// The approximate memory of an effect and of a history, without their byte strings.
 const EFFECT_BYTES: u64 = 128;
 pub(crate) const HISTORY_BYTES: usize = 200;
-/// A rebuild remembers for this long that a key was deleted which did not exist at the checkpoint.
+/// A rebuild remembers for this long that a key was deleted which no other region has.
 const DELETION_MS: u64 = 10_000;
 /// More marks than this are freed lazily.
 const FREED_MARKS_MAX: usize = 256;
 /// See [`KeyHistory::defers_fold`]: the most effects, and the size of each.
 const DEFERRED_MAX: (usize, u64) = (4, 4096);
 /// In a sweep, dropping the marks of a member costs as much as visiting this many keys.
-const KEYS_PER_MARK: u64 = 2;
+const KEYS_PER_MARK: u64 = 6;
+/// One millisecond can have any number of effects on a key. From cluster version 8 on, a rebuild folds this many of them for each as many
+/// that it receives, and at least this many in a sweep.
+const FOLD_STEP: usize = 64;
 
 /// A key with its database and its hash.
 #[derive(Clone, Copy)]
@@ -67,6 +70,10 @@ pub(crate) struct Fold<'a> {
     pub(super) target: Target,
     /// The number of members whose stable marks may still be dropped.
     marks_budget: u64,
+    /// The most effects of one key that are folded at once.
+    pub(crate) effects_max: usize,
+    /// Whether a key had more old ones. Recent ones do not count, because a busy key always has some.
+    pub(crate) is_behind: bool,
     bases: &'a mut Bases,
     /// The number and the bytes of the effects that were added, and the bytes of those that were folded.
     added: (u64, u64),
@@ -90,6 +97,12 @@ impl<'a> Fold<'a> {
             target,
             marks_budget: if follows_merge_rules { 0 } else { u64::MAX },
             bases,
+            effects_max: if follows_merge_rules && target == Target::Rebuild {
+                FOLD_STEP
+            } else {
+                usize::MAX
+            },
+            is_behind: false,
             added: (0, 0),
             folded_bytes: 0,
         }
@@ -180,6 +193,7 @@ impl KeyHistory {
     /// Appends an effect that the value of the clients already has, or that [`Self::lag`] accounts for.
     pub(crate) fn push(&mut self, effect: Effect, fold: &mut Fold<'_>) {
         if self.effects.first().is_some_and(|first| first.time_ms < fold.progress.point_ms)
+            && (self.effects.len() < fold.effects_max || self.effects.len().is_multiple_of(fold.effects_max))
             && !self.defers_fold(fold, &effect)
         {
             self.fold(fold);
@@ -270,7 +284,10 @@ impl KeyHistory {
             self.sort();
         }
         let mut effects = std::mem::take(&mut self.effects);
-        let count = effects.iter().take_while(|effect| effect.time_ms < fold.progress.point_ms).count();
+        let foldable = effects.iter().take_while(|effect| effect.time_ms < fold.progress.point_ms).count();
+        let count = foldable.min(fold.effects_max);
+        fold.is_behind |=
+            effects.get(count).is_some_and(|next| next.time_ms + LAG_MAX_MS < fold.progress.point_ms);
         for effect in effects.drain(..count) {
             fold.folded_bytes += bytes_of(&effect);
             self.fold_one(effect, fold);
@@ -280,7 +297,10 @@ impl KeyHistory {
         }
         self.effects = effects;
         self.measure_base();
-        if let Some(marks) = &mut self.marks {
+        // The remaining effects may not have seen a stable mark (R170).
+        if let Some(marks) =
+            self.marks.as_mut().filter(|_| count == foldable || is_injected(Bug::MarksDroppedEarly))
+        {
             // Marks must go faster than they come.
             fold.marks_budget = fold.marks_budget.saturating_add(2 * count as u64);
             marks.drop_stable(&fold.progress.stable, &mut fold.marks_budget);
@@ -313,13 +333,23 @@ impl KeyHistory {
 
     /// In a rebuild: whether the key has expired or was deleted, and no conflict with that is still expected. `is_new`: it did not exist
     /// at the checkpoint.
-    pub(crate) fn has_ended(&self, point_ms: u64, is_new: impl FnOnce() -> bool) -> bool {
+    pub(crate) fn has_ended(
+        &self,
+        progress: &Progress,
+        checkpoint: &Progress,
+        is_new: impl FnOnce() -> bool,
+    ) -> bool {
+        let point_ms = progress.point_ms;
         self.effects.is_empty()
             && match (&self.base, &self.marks) {
                 (Some(base), marks) => is_past(base.expiry_ms, point_ms) && (marks.is_none() || is_new()),
                 (None, None) => true,
                 (None, Some(marks)) => {
-                    let is_old = |mark: &Mark| mark.last.time_ms + DELETION_MS < point_ms;
+                    let is_old = |mark: &Mark| {
+                        mark.last.time_ms + DELETION_MS < point_ms
+                            && (!progress.may_outlive(&mark.last.origin, checkpoint)
+                                || is_injected(Bug::KnownKeyCountsAsNew))
+                    };
                     marks.of_key().iter().all(is_old) && is_new() && marks.of_members(0).all(is_old)
                 }
             }

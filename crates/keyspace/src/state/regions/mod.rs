@@ -74,6 +74,8 @@ pub struct Regions {
     pub(crate) recorder: Recorder,
     /// The changesets that the current entry has closed or received, for the node's files; not replicated.
     pub(crate) outbox: Vec<Changeset>,
+    /// The size of the changesets that commands of the current entry have closed.
+    pub(crate) closed_bytes: usize,
     pub(crate) bases: Bases,
     /// The merge states that the current entry has dropped; not replicated.
     pub(crate) discarded: Vec<MergeState>,

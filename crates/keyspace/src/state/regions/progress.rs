@@ -7,6 +7,7 @@ use quorate_inject::{Bug, is_injected};
 use serde::{Deserialize, Serialize};
 
 use super::changeset::{Changeset, Header, Vector, number_in};
+use super::effect::Origin;
 use super::table::{RegionId, Table};
 
 /// A region is detached only if it lags by more than this.
@@ -106,6 +107,22 @@ impl Progress {
     pub(crate) fn seen_by_any(&self, region: RegionId) -> u64 {
         let others = self.peers.iter().filter(|(other, _)| **other != region);
         others.map(|(_, peer)| number_in(&peer.last.seen, region)).max().unwrap_or(0)
+    }
+
+    /// Whether a key that was created after the checkpoint may outlive its deletion in another region. Such a region lacks the deletion,
+    /// and shares a later changeset than the checkpoint's with the deleting region.
+    pub(crate) fn may_outlive(&self, deletion: &Origin, checkpoint: &Self) -> bool {
+        let of_deleter = |region| {
+            if region == deletion.region { deletion.number } else { number_in(&deletion.seen, region) }
+        };
+        self.attached().any(|(other, last)| {
+            let of_other = |region| if region == other { last.number } else { number_in(&last.seen, region) };
+            of_other(deletion.region) < deletion.number
+                && self
+                    .peers
+                    .keys()
+                    .any(|region| of_other(*region).min(of_deleter(*region)) > checkpoint.number_of(*region))
+        })
     }
 
     pub(crate) fn is(&self, region: RegionId, presence: Presence) -> bool {

@@ -250,7 +250,7 @@ fn put_history(out: &mut Vec<u8>, history: &KeyHistory, splits_marks: bool) {
     included().for_each(|mark| put_mark(out, mark));
 }
 
-fn put_conflict(out: &mut Vec<u8>, conflict: &Conflict) {
+pub(crate) fn put_conflict(out: &mut Vec<u8>, conflict: &Conflict) {
     put_bytes(out, conflict.key.as_bytes());
     put_bytes(out, &to_bytes(&(conflict.db, conflict.reason, conflict.writes, &conflict.value)));
     [&conflict.loser].into_iter().chain(&conflict.winner).for_each(|effect| put_effect(out, effect));
@@ -368,11 +368,8 @@ impl Reader {
                 }
             }
             (CONFLICT, None) => {
-                let (key, (db, reason, writes, value)) =
-                    (Key::new(take_bytes(body)?), from_bytes(take_bytes(body)?)?);
-                let loser = self.take_effect(body)?;
-                let winner = (!body.is_empty()).then(|| self.take_effect(body)).transpose()?;
-                self.regions.conflicts.restore(Conflict { db, key, reason, loser, writes, value, winner });
+                let conflict = self.take_conflict(body)?;
+                self.regions.conflicts.restore(conflict);
             }
             _ => return Err(DecodeError),
         }
@@ -393,6 +390,14 @@ impl Reader {
             self.origins[0].clone()
         });
         Ok(Effect { origin, time_ms: take_varint(body)?, bytes: SmallBytes::new(take_bytes(body)?) })
+    }
+
+    pub(crate) fn take_conflict(&mut self, body: &mut &[u8]) -> Result<Conflict, DecodeError> {
+        let (key, (db, reason, writes, value)) =
+            (Key::new(take_bytes(body)?), from_bytes(take_bytes(body)?)?);
+        let loser = self.take_effect(body)?;
+        let winner = (!body.is_empty()).then(|| self.take_effect(body)).transpose()?;
+        Ok(Conflict { db, key, reason, loser, writes, value, winner })
     }
 
     fn take_mark(&mut self, body: &mut &[u8]) -> Result<Mark, DecodeError> {

@@ -5,6 +5,7 @@ use std::io;
 
 use quorate_keyspace::batch::{BatchReader, Element, Step};
 use quorate_keyspace::number::parse_i64;
+use quorate_keyspace::regions::{self, Regions};
 use quorate_keyspace::{Host, Keyspace, TxnId, TxnRecord, take_step};
 use quorate_log::Entry;
 
@@ -70,6 +71,7 @@ impl DeletionReport {
         let mut found = DeletionFinder::default();
         let outcome = found.replay(shards);
         shards.resolve_locks(|tid, shard, counts| found.note_participant(tid, shard, counts));
+        found.end_merge();
         self.deletions.append(&mut found.deletions);
         self.deletions.sort_by_key(|deletion| deletion.time_ms);
         self.to = shards.replays[0].keyspace.index();
@@ -82,6 +84,8 @@ struct DeletionFinder {
     deletions: Vec<MassDeletion>,
     /// Committed transactions, with the participants whose writes have not been counted yet.
     open: BTreeMap<TxnId, (MassDeletion, BTreeSet<u64>)>,
+    /// The merge of active-active regions that is being installed. All its slices count as one command.
+    merge: Option<MassDeletion>,
 }
 
 impl DeletionFinder {
@@ -101,6 +105,7 @@ impl DeletionFinder {
     /// Examines an entry. `counts` has the number of keys before each command and after the last.
     fn note(&mut self, keyspace: &Keyspace, shard: usize, entry: &Entry, counts: &[usize]) {
         let Ok((_, mut reader)) = BatchReader::new(&entry.payload) else { return };
+        let is_installing = keyspace.regions().is_some_and(Regions::is_installing);
         let elements = std::iter::from_fn(|| reader.next_element().ok().flatten());
         for ((command, pair), element) in (1..).zip(counts.windows(2)).zip(elements) {
             let (before, after) = (pair[0], pair[1]);
@@ -136,10 +141,20 @@ impl DeletionFinder {
                 Some((tid, TxnRecord::ParticipantCommit(..))) => {
                     self.note_participant(tid, shard, [before, after])
                 }
+                None if is_of_region(&element) && (is_installing || self.merge.is_some()) => {
+                    self.merge.get_or_insert_with(|| deletion(describe(&element))).after = after;
+                }
                 None if is_mass_deletion(before, after) => self.deletions.push(deletion(describe(&element))),
                 _ => {}
             }
         }
+        if !is_installing {
+            self.end_merge();
+        }
+    }
+
+    fn end_merge(&mut self) {
+        self.deletions.extend(self.merge.take().filter(|merge| is_mass_deletion(merge.before, merge.after)));
     }
 
     fn note_participant(&mut self, tid: TxnId, shard: usize, [before, after]: [usize; 2]) {
@@ -154,12 +169,14 @@ impl DeletionFinder {
     }
 }
 
+fn is_of_region(element: &Element<'_>) -> bool {
+    matches!(element, Element::Command { args, .. } if args.first() == Some(&regions::COMMAND))
+}
+
 /// The user and the start of the command line.
 fn describe(element: &Element<'_>) -> (Option<u64>, String) {
     match element {
-        Element::Command { args, .. } if args.first() == Some(&quorate_keyspace::regions::COMMAND) => {
-            (None, "the writes of another region".to_owned())
-        }
+        _ if is_of_region(element) => (None, "the writes of another region".to_owned()),
         Element::Command { user, args, .. } => (Some(*user), text(args)),
         Element::Transaction { user, steps, .. } => {
             let step = |step: &Step<'_>| match step {

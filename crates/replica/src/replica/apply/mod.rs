@@ -403,6 +403,7 @@ impl Inner {
             }
         }
         self.changesets.follow(self.keyspace.exclusive());
+        self.conflict_archive.follow(self.keyspace.exclusive());
         // Update ACL permissions first. Messages of this entry, and those that waited for it, must not reach users who lost access in it.
         if !is_injected(Bug::MessageBeforeAclChange) {
             report_user_changes(&self.options, &self.keyspace, &mut self.users_seen);

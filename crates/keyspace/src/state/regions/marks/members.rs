@@ -87,7 +87,9 @@ impl MemberMarks {
     }
 
     fn position(&self, name: &[u8]) -> usize {
-        self.marks.position(|(other, _)| other.as_bytes() < name)
+        // Short names compare faster in this form.
+        let name = SmallBytes::new(name);
+        self.marks.position(|(other, _)| *other < name)
     }
 
     /// The marks of one name, with their positions.
