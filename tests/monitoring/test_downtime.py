@@ -1,6 +1,8 @@
 """The downtime that the console and the status report."""
 
 import itertools
+import os
+import tempfile
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -13,23 +15,33 @@ def day(node):
     return {row[0]: row[1:] for row in node.status()["downtime"]}[b"day"]
 
 
+def stalls_in(action, done):
+    """Seconds between two ends of an action, where they are long enough to make an outage."""
+    ended = []
+    while not done.is_set():
+        action()
+        ended.append(time.monotonic())
+        time.sleep(0.01)
+    return [later - earlier for earlier, later in itertools.pairwise(ended) if later - earlier >= 0.08]
+
+
 def stalls_of(node, done):
-    """Seconds between two answers to PING, where they are long enough to make an outage. PING is no read: it leaves the count of outages alone."""
-    answered = []
+    """PING is no read: it leaves the count of outages alone."""
     with eventually(node.connect, f"{node} listens") as connection:
-        while not done.is_set():
-            connection.send("PING")
-            connection.receive()
-            answered.append(time.monotonic())
-            time.sleep(0.01)
-    return [later - earlier for earlier, later in itertools.pairwise(answered) if later - earlier >= 0.08]
+        return stalls_in(lambda: (connection.send("PING"), connection.receive()), done)
+
+
+def stalls_of_disk(cluster, done):
+    """A read can wait for an entry that is being written, while PING is answered."""
+    with tempfile.TemporaryFile(dir=cluster.folder.parent, buffering=0) as file:
+        return stalls_in(lambda: (file.write(b"x"), os.fsync(file.fileno())), done)
 
 
 def found_and_watch(cluster):
     """The downtime of three new nodes when they have watched for a second, and their stalls meanwhile."""
     done = threading.Event()
-    with ThreadPoolExecutor(3) as pool:
-        watchers = []
+    with ThreadPoolExecutor(4) as pool:
+        watchers = [pool.submit(stalls_of_disk, cluster, done)]
         try:
             for _ in range(3):
                 watchers.append(pool.submit(stalls_of, cluster.add(), done))
