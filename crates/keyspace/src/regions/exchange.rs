@@ -35,7 +35,7 @@ use crate::state::regions::{Link, MergeState, Phase, Regions, Target};
 const SWEEP_KEYS: u64 = 8192;
 const SWEEP_MS: u64 = 100;
 /// Folding an effect on a large key costs as much as visiting this many keys.
-const KEYS_PER_EFFECT: u64 = 16;
+const KEYS_PER_EFFECT: u64 = 12;
 
 /// The leader's instructions for one exchange. Apply ignores whatever does not fit its state.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

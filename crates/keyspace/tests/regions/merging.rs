@@ -289,8 +289,7 @@ fn the_marks_of_a_collection_go_in_slices_and_do_not_grow_with_short_lived_membe
         group.pass(500, 100);
     }
     let sizes = merge_with_restarts(&mut group);
-    // The peak includes unfolded effects. A mark for each of these members would take 2.7 times as much.
-    assert!(sizes.iter().all(|bytes| *bytes < most * 7 / 4), "{most}: {sizes:?}");
+    assert!(sizes.iter().all(|bytes| *bytes < most * 3 / 2), "{most}: {sizes:?}");
 }
 
 #[test]

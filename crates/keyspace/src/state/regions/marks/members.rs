@@ -87,7 +87,11 @@ impl MemberMarks {
     }
 
     fn position(&self, name: &[u8]) -> usize {
-        // Short names compare faster in this form.
+        /// Up to this length, a [`SmallBytes`] needs no allocation, and compares faster than a slice.
+        const SHORT_LEN_MAX: usize = 22;
+        if name.len() > SHORT_LEN_MAX {
+            return self.marks.position(|(other, _)| other.as_bytes() < name);
+        }
         let name = SmallBytes::new(name);
         self.marks.position(|(other, _)| *other < name)
     }
@@ -211,7 +215,9 @@ mod tests {
         let seen = (0..3).map(|region| (region, number.saturating_sub(random.below(3).pow(5)))).collect();
         let origin = Arc::new(Origin { region: random.below(3) as RegionId, number, seen });
         let last = Effect { origin, time_ms: step, bytes: SmallBytes::new(b"") };
-        let name = SmallBytes::new(random.below(900).to_string().as_bytes());
+        let name = SmallBytes::new(
+            format!("{:01$}", random.below(450), 3 + 30 * random.below(2) as usize).as_bytes(),
+        );
         (name, Mark { last, writes: step, until_ms: step + random.below(30), created_in: 0 })
     }
 
