@@ -7,6 +7,9 @@ build, and the Redis and Valkey that tests/install-tools installs.
     bench/compare.py [--rounds 5] [--seconds 1] [--keys 1000000] [--binary target/release/quorate] [--baseline BINARY] [--set NAME=VALUE]
                      [--only set:1:50] [--rate 5000,10000] [--disk 0.3,1] [--json FILE] [--draw FOLDER]
 
+A case is REQUEST:PIPELINE:CLIENTS. Besides set and get, a request is mixed (nine GET and one SET), set+get, set+publish, multi-get (two GET in
+a transaction) or eval_ro (a script with one GET).
+
 The last columns are Quorate's throughput divided by that of:
 
     baseline       three nodes of another Quorate binary, if --baseline names one
@@ -16,7 +19,7 @@ The last columns are Quorate's throughput divided by that of:
     etcd           three members, if etcd is installed. It is not filled with keys, and runs only without pipelining.
 
 The floor is the time of three concurrent fdatasync calls for the bytes that the clients send at once, plus two round trips (bench/floor.py).
-CPU time and bytes written are per command, summed over Quorate's nodes.
+CPU time and bytes written are per request, summed over Quorate's nodes.
 
 --rate offers a fixed number of commands per second, and measures latency from the time at which a command should have been sent.
 --disk keeps all files in memory, and delays each fsync by the given number of milliseconds with strace.
@@ -61,6 +64,7 @@ IO_THREADS = ("--io-threads", "2")
 NO_REPLICA_LIMIT = ("--client-output-buffer-limit", "replica 0 0 0")
 # The pipeline depth and the number of clients of the default cases.
 SHAPES = ((1, 1), (1, 50), (1, 200), (16, 1), (16, 50))
+MIXED_CASES = (("mixed", 2, 50), ("set+get", 1000, 1), ("set+publish", 1000, 1), ("multi-get", 1, 50), ("eval_ro", 1, 50))
 # What a command adds to a batch and to the log, beside the key and the value.
 COMMAND_BYTES = 60
 
@@ -97,7 +101,7 @@ class Cell:
 
 
 def measure(side: Side, cell: Cell, args: argparse.Namespace) -> Found:
-    wait = int(side.system == DURABLE and cell.test == "set")
+    wait = int(side.system == DURABLE and "SET" in request(cell.test))
     load = Load(request(cell.test, args.size), cell.clients, cell.pipeline, wait, cell.rate, args.keys)
     cpu_before, bytes_before = cpu_time(side.servers), side.servers.bytes_written()
     result = load.run(args.seconds, side.port, etcd=side.system == ETCD)
@@ -194,7 +198,7 @@ def run(cells: list[Cell], disk: float, args: argparse.Namespace) -> list[Found]
         for cell in cells:
             together = cell.pipeline * cell.clients if not cell.rate else 1
             floor = floor_ms(folder, (args.size + COMMAND_BYTES) * together, disk)
-            fit = [side for side in sides if side.system != ETCD or cell.pipeline == 1]
+            fit = [side for side in sides if side.system != ETCD or (cell.pipeline == 1 and cell.test in ("set", "get"))]
             rounds = [{side: measure(side, cell, args) for side in fit} for _ in range(args.rounds)]
             results.append(summarize(cell, rounds, floor, disk))
             print_row(results[-1], others)
@@ -216,7 +220,7 @@ def main() -> None:
     parser.add_argument("--json")
     parser.add_argument("--draw", metavar="FOLDER", type=Path)
     args = parser.parse_args()
-    cells = [Cell(t, p, c) for t in ("set", "get") for p, c in SHAPES]
+    cells = [Cell(t, p, c) for t in ("set", "get") for p, c in SHAPES] + [Cell(*case) for case in MIXED_CASES]
     if args.only:
         cells = [Cell(t.lower(), int(p), int(c)) for t, p, c in (cell.split(":") for cell in args.only.split(","))]
     cells += [Cell("set", 1, 50, int(rate)) for rate in args.rate.split(",") if rate]

@@ -76,8 +76,18 @@ class Load:
 
 
 def request(name: str, size: int = VALUE_BYTES) -> list[str]:
-    """GET or SET of a random key."""
-    return {"GET": ["GET", KEY], "SET": ["SET", KEY, "x" * size]}[name.upper()]
+    """A command on a random key, or one of the mixed requests that compare.py lists."""
+    read, write = ["GET", KEY], ["SET", KEY, "x" * size]
+    commands = {
+        "get": [read],
+        "set": [write],
+        "mixed": [read] * 4 + [write] + [read] * 5,
+        "set+get": [write, read],
+        "set+publish": [write, ["PUBLISH", "changed", KEY]],
+        "multi-get": [["MULTI"], read, read, ["EXEC"]],
+        "eval_ro": [["EVAL_RO", "return redis.call('get', KEYS[1])", "1", KEY]],
+    }[name.lower()]
+    return [word for command in commands for word in (";", *command)][1:]
 
 
 def numbered(word: str, number: int) -> str:

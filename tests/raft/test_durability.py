@@ -1,5 +1,6 @@
 """All processes die at once: what was acknowledged is on disk (no-lost-ack; R7, R8)."""
 
+import os
 import time
 
 import pytest
@@ -23,7 +24,7 @@ def start_all(cluster):
 
 
 # Beside the default: snapshots all the time, so that some are cut off by the kill.
-SETTINGS = {"default": [], "snapshots": ["snapshot-log-size=1mb", "log-keep-size=256kb", "segment-size=1mb"]}
+SETTINGS = {"default": [], "snapshots": ["snapshot-log-size=1mb", "log-keep-size=256kb", "segment-size=1mb"], "buffered": ["log-direct-io=no"]}
 
 
 def long_value(n):
@@ -54,6 +55,25 @@ def test_kill_of_all_nodes_loses_nothing(make_cluster, settings, figures, long):
         load.assert_kept(node)
     cluster.assert_digests_equal()
     figures(kills=len(rounds) + 1, acknowledged=load.acknowledged(), lost=0, rounds=rounds)
+
+
+@pytest.mark.parametrize("bug", [None, "DirectWriteLosesHead"])
+def test_direct_writes_leave_an_intact_log(make_cluster, bug):
+    cluster = make_cluster()
+    try:
+        os.close(os.open(cluster.folder / "probe", os.O_CREAT | os.O_WRONLY | os.O_DIRECT))
+    except OSError:
+        pytest.skip("this file system has no direct I/O")
+    cluster.environment |= {"QUORATE_INJECT_BUG": bug} if bug else {}
+    (node,) = cluster.start(1).nodes
+    if bug and "BREAKS ITS PROMISES" not in node.log():
+        pytest.skip("this build has no injected bugs")
+    values = [b"value number %03d" % n for n in range(50)]
+    for value in values:
+        node.call("SET", "k", value)
+    node.kill()
+    stored = b"".join(path.read_bytes() for path in cluster.folder.glob("**/log/*.log"))
+    assert all(value in stored for value in values) == (bug is None)
 
 
 def snapshots_written(cluster):

@@ -283,7 +283,8 @@ def test_parallel_commands_keep_permissions_and_transactions(restless):
         replies = together(connection, ("EVALSHA", sha, "1", "own1", "secret"), ("EVALSHA", sha, "1", "own2", "own2"), *transaction)
         assert "permission" in str(replies[0]).lower()
         assert replies[1:] == [b"1", "OK", "QUEUED", "QUEUED", [1, 2]]
-        assert together(connection, *[("GET", f"own{n}") for n in range(4)]) == [None, b"2", b"1", b"1"]
+        # The session would execute GET inline.
+        assert together(connection, *[("GETRANGE", f"own{n}", 0, -1) for n in range(4)]) == [b"", b"2", b"1", b"1"]
     assert parallel_commands(node) >= 6
     assert b"secret" in node.call("ACL", "LOG")[0]
 

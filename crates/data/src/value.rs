@@ -195,17 +195,19 @@ impl Value {
     }
 
     /// Prefetches the start of the value's data into the CPU cache.
-    pub fn prefetch(&self) -> u64 {
-        match self {
-            Self::String(string) => string.prefetch(),
-            Self::List(list) => list.len() as u64,
-            Self::Set(set) => set.len() as u64,
-            Self::Hash(hash) => hash.len() as u64,
-            Self::SortedSet(set) => set.len() as u64,
-            Self::Stream(stream) => stream.len() as u64,
-            Self::Lock(lock) => lock.token(),
-            Self::Queue(queue) => queue.len() as u64,
-        }
+    #[inline]
+    pub fn prefetch(&self) {
+        // The length of a collection is at the start of its allocation.
+        std::hint::black_box(match self {
+            Self::String(string) => return string.prefetch(),
+            Self::List(list) => list.len(),
+            Self::Set(set) => set.len(),
+            Self::Hash(hash) => hash.len(),
+            Self::SortedSet(set) => set.len(),
+            Self::Stream(stream) => stream.len(),
+            Self::Lock(_) => return,
+            Self::Queue(queue) => queue.len(),
+        });
     }
 }
 

@@ -149,7 +149,7 @@ pub fn sleep(duration: Duration) -> Sleep {
 /// The underlying timers stop while the host is suspended, so a wait that spans a suspension can end late by that long. Code whose
 /// correctness depends on time, such as the leader lease, must compare [`Instant`]s.
 pub fn sleep_until(deadline: Instant) -> Sleep {
-    Sleep { deadline, timer: timer(deadline) }
+    Sleep { deadline, armed: deadline, timer: timer(deadline) }
 }
 
 /// Waits for `future`, but no longer than `duration`.
@@ -192,6 +192,8 @@ pin_project! {
     #[must_use = "futures do nothing unless polled"]
     pub struct Sleep {
         deadline: Instant,
+        // When the timer fires. It is never after the deadline.
+        armed: Instant,
         #[pin]
         timer: tokio::time::Sleep,
     }
@@ -203,11 +205,14 @@ impl Sleep {
         self.deadline
     }
 
-    /// Sets a new deadline, even if the sleep has completed. This is cheaper than creating a new one.
+    /// Sets a new deadline, even if the sleep has completed. A later deadline leaves the timer alone until it fires, so it costs nothing.
     pub fn reset(self: Pin<&mut Self>, deadline: Instant) {
         let mut this = self.project();
         *this.deadline = deadline;
-        this.timer.set(timer(deadline));
+        if deadline < *this.armed {
+            *this.armed = deadline;
+            this.timer.set(timer(deadline));
+        }
     }
 }
 
@@ -218,10 +223,11 @@ impl Future for Sleep {
         let mut this = self.project();
         loop {
             ready!(this.timer.as_mut().poll(cx));
-            // The timer follows another clock (CLOCK_MONOTONIC), which may run a little faster than ours.
+            // The deadline may have moved. The timer also follows another clock (CLOCK_MONOTONIC), which may run a little faster than ours.
             if Instant::now() >= *this.deadline {
                 return Poll::Ready(());
             }
+            *this.armed = *this.deadline;
             this.timer.set(timer(*this.deadline));
         }
     }

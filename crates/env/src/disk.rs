@@ -107,6 +107,17 @@ pub trait Disk: Send + Sync {
         self.submit(queue, ops, done);
     }
 
+    /// Like `submit` to [`Queue::Log`], for `ops` that start with a write at the end of a file's contents, and its fsync. That write may
+    /// bypass the page cache. It may also replace the bytes behind it with zeros.
+    fn submit_append(&self, ops: Vec<Op>, done: Completion) {
+        self.submit(Queue::Log, ops, done);
+    }
+
+    /// Calls `read`, which blocks on this disk, on a thread that may block.
+    fn spawn_read(&self, read: Box<dyn FnOnce() + Send>) {
+        read();
+    }
+
     /// Reports the free space of the file system that holds a directory, or `None` if it is unknown. Never blocks: `found` is called like a
     /// completion.
     fn space(&self, _dir: &Path, found: Box<dyn FnOnce(Option<Space>) + Send>) {

@@ -39,6 +39,26 @@ bugs! {
     NoLeaseMargin,
     /// After a process pause, the leader extends its lease with a follower's response that predates the pause (R3).
     StaleResponseExtendsLease,
+    /// A session answers a read itself after the leader lease has ended (R3).
+    InlineReadAfterLease,
+    /// A session answers a read itself although a committed entry is not applied yet (R4).
+    InlineReadBeforeApply,
+    /// A session answers a read itself while the leader transfers its leadership (R3).
+    InlineReadDuringTransfer,
+    /// A pipelined PUBLISH is delivered before the earlier writes of its connection are applied (R18).
+    PublishOvertakesWrite,
+    /// A transaction or script that only reads runs without a read index (R4).
+    ReadOnlyRequestIsStale,
+    /// A transaction that only reads ignores its watched keys (R16).
+    ReadOnlyTransactionIgnoresWatch,
+    /// A transaction that only reads sees keys that have expired by the leader's clock (R2).
+    ReadOnlyTransactionSeesExpired,
+    /// The number of pipelined reads in flight grows regardless of the size of their replies (R203).
+    ReadWindowIgnoresReplies,
+    /// A direct write of the log overwrites the earlier records of its first block.
+    DirectWriteLosesHead,
+    /// A command takes the short path of apply although a feature needs the checks that it omits.
+    PlainApplyIgnoresFeature,
     /// Heartbeat, election and lease timeouts stay fixed instead of adapting to the round-trip time (R55).
     TimeoutsAreFixed,
     /// A leader that has lost contact with the majority keeps sending heartbeats to the followers it can reach (R55).

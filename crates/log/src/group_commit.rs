@@ -101,6 +101,8 @@ pub(crate) struct GroupOps {
     pub(crate) ops: Vec<Op>,
     pub(crate) bytes: u64,
     pub(crate) fsyncs: u64,
+    /// They only append to the segment, fsync it and advance the watermark.
+    pub(crate) is_append: bool,
 }
 
 impl Writer {
@@ -131,6 +133,8 @@ impl Writer {
         let from = self.end - headers.len;
         self.write_records(group, context.durable, &mut headers);
         if headers.len > 0 {
+            built.is_append =
+                built.ops.is_empty() && group.control.is_none() && context.sync && !self.unsynced;
             built.bytes += headers.len;
             self.mark_end(context.durable, &mut headers);
             built.ops.push(Op::Write {

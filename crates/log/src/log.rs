@@ -49,6 +49,22 @@ pub struct PendingRead {
 }
 
 impl PendingRead {
+    /// Whether the next step blocks on the disk.
+    pub fn needs_disk(&self) -> bool {
+        self.steps.needs_disk()
+    }
+
+    /// Takes the next [step](Self::step) on a thread of the disk, and passes the read and the result to `done`.
+    pub fn step_in_background(
+        mut self,
+        done: impl FnOnce(Self, io::Result<Option<Vec<Entry>>>) + Send + 'static,
+    ) {
+        self.log.shared.disk.clone().spawn_read(Box::new(move || {
+            let result = self.step();
+            done(self, result);
+        }));
+    }
+
     /// Reads up to about 1 MiB, blocking on the disk. Returns the entries once all are read, which is on the first call if they are cached.
     /// Errors are those of [`Log::read`].
     pub fn step(&mut self) -> io::Result<Option<Vec<Entry>>> {
@@ -71,6 +87,8 @@ struct Shared {
     state: Mutex<LogState>,
     /// See [`Log::set_inline_writes`].
     inline_writes: AtomicBool,
+    /// See [`Log::set_direct_io`].
+    direct_io: AtomicBool,
 }
 
 impl Log {
@@ -195,6 +213,7 @@ impl Log {
                 disk,
                 state: Mutex::new(state),
                 inline_writes: AtomicBool::new(false),
+                direct_io: AtomicBool::new(true),
             }),
         }
     }
@@ -211,6 +230,11 @@ impl Log {
     /// caller occasionally, so leave it off if other nodes wait for this node's heartbeats or votes (R20).
     pub fn set_inline_writes(&self, inline_writes: bool) {
         self.shared.inline_writes.store(inline_writes, Ordering::Relaxed);
+    }
+
+    /// Allows the appends that are fsynced at once to bypass the page cache. On by default.
+    pub fn set_direct_io(&self, direct_io: bool) {
+        self.shared.direct_io.store(direct_io, Ordering::Relaxed);
     }
 
     /// Whether an append usually completes before [`Log::append`] returns, in which case batching gains nothing.
@@ -517,6 +541,9 @@ impl Shared {
                 shared.remove_obsolete_segments();
                 shared.run_completions();
             };
+            if built.is_append && self.direct_io.load(Ordering::Relaxed) {
+                return self.disk.submit_append(built.ops, Box::new(done));
+            }
             return match self.inline_writes.load(Ordering::Relaxed) {
                 true => self.disk.submit_inline(Queue::Log, built.ops, Box::new(done)),
                 false => self.disk.submit(Queue::Log, built.ops, Box::new(done)),

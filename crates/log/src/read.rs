@@ -40,6 +40,11 @@ impl IncrementalRead {
         Self { shard, plan, done: 0, entries, part: BytesMut::new(), crc: 0 }
     }
 
+    /// Whether the next step reads from the disk.
+    pub(crate) fn needs_disk(&self) -> bool {
+        self.done < self.plan.on_disk.len()
+    }
+
     /// Reads one batch of small entries or one chunk of a large entry, blocking on the disk. Returns the entries once all are read, which
     /// is immediately if all are cached.
     pub(crate) fn step(&mut self, disk: &dyn Disk) -> io::Result<Option<Vec<Entry>>> {
@@ -65,7 +70,7 @@ impl IncrementalRead {
                 self.done += count;
             }
         }
-        if self.done < self.plan.on_disk.len() {
+        if self.needs_disk() {
             return Ok(None);
         }
         self.entries.append(&mut self.plan.cached);

@@ -65,6 +65,11 @@ pub trait Client {
     /// Reports that the current command has no reply yet. Nothing was written.
     fn postpone(&self);
 
+    /// Like [`Self::postpone`], and discards what has been written.
+    fn discard_reply(&self) {
+        unreachable!("only a connection sends a script or a transaction down the read path");
+    }
+
     /// Accepts the reply just written for a read, and returns its length in bytes. Returns `None` if there is no memory for it: the reply
     /// is discarded, and the caller writes an error instead.
     fn accept_reply(&self) -> Option<usize> {

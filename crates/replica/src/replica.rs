@@ -8,11 +8,13 @@
 //! | `event_loop` | the event loop and its periodic work |
 //! | `apply` | applies entries, on several cores where that pays |
 //! | `replies` | executes reads, and fails commands that time out |
+//! | `inline_reads` | lets a session execute small reads under the leader lease |
 //! | `prepared` | replies to pipelines under shared locks |
 //! | `shared_keyspace` | lets the I/O threads execute reads |
 //! | `events` | delivers Pub/Sub messages, keyspace notifications and invalidations |
 //! | `executor` | runs slow work without blocking Raft |
 //! | `log_compaction` | writes and installs snapshots, and purges the log |
+//! | `snapshot_schedule` | starts snapshots, on one voter at a time |
 //! | `missing_files` | finds deleted and shortened files, and rewrites the control files |
 //! | `scrub` | verifies the log and the snapshots on disk, and replaces damaged files |
 //! | `backup` | streams a backup |
@@ -29,6 +31,7 @@ pub(crate) mod event_loop;
 pub(crate) mod events;
 pub(crate) mod executor;
 pub(crate) mod full_digest;
+mod inline_reads;
 pub(crate) mod log_compaction;
 mod missing_files;
 pub(crate) mod non_hosting;
@@ -38,6 +41,7 @@ mod replies;
 mod retained_log;
 pub(crate) mod scrub;
 pub(crate) mod shared_keyspace;
+mod snapshot_schedule;
 pub(crate) mod stall_detection;
 mod witness;
 
@@ -76,7 +80,7 @@ use crate::transport::messages::{Probe, ReadIndex};
 use crate::types::{NodeId, StoredMembership};
 use crate::write::adaptive_batching::BatchPacer;
 use crate::write::blocked_clients::BlockedClientTable;
-use crate::write::command_buffer::CopyPacer;
+use crate::write::command_buffer::{self, CopyPacer};
 use crate::write::encoded_commands::EncodedCommands;
 use crate::write::gateways::GatewayMonitor;
 use crate::write::maxmemory::{Evictor, Memory, MemoryProbe, RetainedTotal};
@@ -709,6 +713,35 @@ impl Replica {
     pub fn read(&self, client: &Rc<dyn Client>, db: usize, args: &[&[u8]]) {
         self.shared.inner.borrow_mut().reads.command(client.clone(), db, args);
         self.shared.wakeup.notify_one();
+    }
+
+    /// Like [`Self::read`], for a run without writes, except for its first `skipped` reads.
+    pub fn read_encoded(&self, client: &Rc<dyn Client>, commands: &EncodedCommands, skipped: usize) {
+        let reads = &mut self.shared.inner.borrow_mut().reads;
+        command_buffer::iter(&commands.reads)
+            .skip(skipped)
+            .for_each(|(db, args)| reads.command(client.clone(), db, &args));
+        self.shared.wakeup.notify_one();
+    }
+
+    /// Like [`Self::read`], for a payload with one script or transaction. If it turns out to need the log, it moves there together with
+    /// the later reads of its client.
+    pub fn read_element(&self, client: &Rc<dyn Client>, payload: Vec<u8>) {
+        let mut inner = self.shared.inner.borrow_mut();
+        if is_injected(Bug::ReadOnlyRequestIsStale)
+            && inner.reads.bytes() == 0
+            && inner.execute_element(&**client, &payload, 0).is_some()
+        {
+            return;
+        }
+        inner.reads.element(client.clone(), payload);
+        self.shared.wakeup.notify_one();
+    }
+
+    /// Whether the open batch ends with a command of this client.
+    #[must_use]
+    pub fn is_last_in_open_batch(&self, client: u64) -> bool {
+        self.shared.inner.borrow().outbox.ends_with(client)
     }
 
     /// Calls `f` with the leader's time when `count` reads that have arrived by now can be executed linearizably by a

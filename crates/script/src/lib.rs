@@ -273,6 +273,17 @@ impl Scripts {
         (sha, is_known)
     }
 
+    /// The SHA-1 of a script.
+    pub fn sha_of(&self, code: &[u8]) -> Sha {
+        self.recent.iter().find(|(_, known)| **known == *code).map_or_else(|| Sha::of(code), |(sha, _)| *sha)
+    }
+
+    /// Whether a script is a quarter of the way to its eviction, so that its next use should be [noted](Self::note_use).
+    pub fn is_aging(&self, sha: &Sha) -> bool {
+        self.sources.get(sha).is_some_and(|source| !source.loaded)
+            && !self.evaluated.iter().rev().take(EVALUATED_MAX / 4).any(|other| other == sha)
+    }
+
     /// Checks out the interpreter for one run. Return it with [`Self::return_interpreter`].
     pub fn take_interpreter(&self, level: &'static Behaviour) -> Box<Interpreter> {
         let kept = self.interpreter.take().filter(|kept| kept.level().level == level.level);
@@ -280,8 +291,14 @@ impl Scripts {
     }
 
     /// Returns an interpreter to the pool, or drops it if it has grown too large.
-    pub fn return_interpreter(&self, mut interpreter: Box<Interpreter>) {
-        self.steps.store(std::mem::take(&mut interpreter.steps), Relaxed);
+    pub fn return_interpreter(&self, interpreter: Box<Interpreter>) {
+        self.steps.store(interpreter.steps, Relaxed);
+        self.return_after_read(interpreter);
+    }
+
+    /// The same after a run outside the log, whose steps apply must not see.
+    pub fn return_after_read(&self, mut interpreter: Box<Interpreter>) {
+        interpreter.steps = 0;
         if !interpreter.is_full() {
             self.interpreter.put(interpreter);
         }

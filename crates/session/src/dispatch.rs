@@ -8,6 +8,8 @@
 //! | `cluster_client` | commands that cluster clients send to every primary, and READONLY on a primary |
 //! | `cross_shard` | starts commands that touch several shards |
 //! | `pipeline`, `pipeline_split` | batches pipelined commands when there are several shards |
+//! | `publish` | PUBLISH behind pending writes |
+//! | `reads` | inline reads, read-only scripts, and the limit on reads in flight |
 //! | `redirect` | MOVED redirects |
 //! | `regions` | commands on keys of other active-active regions |
 //! | `replay` | the ONCE requests of a lost-writes file below cluster version 8 |
@@ -20,12 +22,14 @@ pub(crate) mod fast_path;
 mod multi;
 pub(crate) mod pipeline;
 pub(crate) mod pipeline_split;
+mod publish;
+mod reads;
 mod redirect;
 mod regions;
 mod replay;
 mod snapshot;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::future::Future;
 use std::pin::Pin;
 use std::rc::Rc;
@@ -107,6 +111,8 @@ pub(crate) struct State {
     was_authenticated: bool,
     /// Set by each command that is not [simple](fast_path).
     pub(crate) has_seen_other: bool,
+    /// The traffic of inline reads since the session last yielded for them.
+    inline_bytes: Cell<usize>,
     /// The command being dispatched. A refusal counts in its statistics.
     dispatching: Option<&'static Command>,
     /// The command that the session itself is executing. It is counted when its reply is written. Empty arguments stand for its name.
@@ -134,6 +140,7 @@ impl State {
             selects: false,
             was_authenticated,
             has_seen_other: false,
+            inline_bytes: Cell::new(0),
             dispatching: None,
             current: None,
         }
@@ -484,6 +491,15 @@ impl State {
 
     fn write(&self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
         let is_large = args.iter().map(|arg| arg.len()).sum::<usize>() >= LARGE_BYTES;
+        let in_flight = &self.connection.in_flight;
+        if !is_large && !in_flight.has_writes() && self.only_reads(command, args) {
+            return self.read_script(args);
+        }
+        let may_publish = !is_large && self.may_publish(command, args);
+        let has_events = is_large || may_publish || command.flags.contains(Flags::ADMIN);
+        if has_events && in_flight.has_messages.get() {
+            return Dispatch::WhenIdle;
+        }
         let mut shard = 0;
         if self.node.shards.is_multi_shard() {
             // A large write gets its own entry, so it could overtake a command that a lock has stopped.
@@ -498,10 +514,11 @@ impl State {
         if !self.enter(Lane::Writes, shard) {
             return Dispatch::WhenIdle;
         }
+        in_flight.has_events.update(|has| has || has_events);
         if is_large {
             return Dispatch::Large;
         }
-        if self.may_publish(command, args) {
+        if may_publish {
             self.log_subscriber_counts(args[1..].iter().copied());
         }
         self.replica().write(&self.client, self.connection.db.get(), args);
@@ -565,7 +582,16 @@ impl State {
     fn read(&self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
         let (c, db) = (&self.connection, self.connection.db.get());
         if c.in_flight.len() >= READS_PENDING_MAX {
-            return Dispatch::WhenFewer;
+            if !c.in_flight.has_writes() && !self.has_gathered_writes() {
+                return Dispatch::WhenFewer;
+            }
+            if !self.admits_read(command, args, 0, 0) {
+                return if c.in_flight.fills_compound_window() {
+                    Dispatch::WhenIdle
+                } else {
+                    Dispatch::WhenFewer
+                };
+            }
         }
         let mut shard = 0;
         if self.node.shards.is_multi_shard() {
@@ -585,10 +611,12 @@ impl State {
             c.in_flight.shard.set(shard);
             return self.read_locally(command, args);
         }
-
         let lane = if c.in_flight.is_empty() { self.lane_of_reads(shard) } else { c.in_flight.lane.get() };
         if is_injected(Bug::TrackedAtArrival) && c.tracked.borrow().is_some() {
             self.node.tracking.register(c, command, args, 0);
+        }
+        if self.try_inline_read(command, args, shard) {
+            return Dispatch::Done;
         }
         if !self.enter(lane, shard) {
             return Dispatch::WhenIdle;
@@ -793,6 +821,7 @@ impl State {
                 self.reply_in_order(|_, reply| reply.ok());
                 Dispatch::Done
             }
+            Control::Publish if self.try_publish_behind_writes(command, args) => Dispatch::Done,
             _ if !self.connection.in_flight.is_empty() => Dispatch::WhenIdle,
             _ if authenticates(command, args)
                 && self.node.is_ready()

@@ -283,7 +283,8 @@ async fn dispatch_buffered(
             Dispatched::Slow(work) => return Ok(Progress::Slow(work)),
         }
     }
-    let (mut taken, mut tries_fast_path) = (0, true);
+    // After a run, the fast path is tried for the command that has ended it, and for the next one.
+    let (mut taken, mut fast_path_tries) = (0, 1_u8);
     loop {
         if connection.closing.get() || connection.quit.get() {
             return Ok(Progress::Backpressure);
@@ -297,21 +298,22 @@ async fn dispatch_buffered(
         if connection.in_flight.len() >= window || connection.in_flight.bytes() > PENDING_BYTES_MAX {
             return Ok(Progress::Backpressure);
         }
-        if taken >= STEP_BYTES {
+        if state.take_inline_step() || taken >= STEP_BYTES {
             // A client that sends continuously would otherwise monopolize the thread, because its reads and writes rarely block.
             taken = 0;
             tokio::task::yield_now().await;
             continue;
         }
-        if std::mem::take(&mut tries_fast_path)
-            && let Some((bytes, needs_input)) = state.try_fast_writes(decoder, window)
+        if fast_path_tries > 0
+            && let Some((bytes, needs_input)) = state.try_fast_path(decoder, window)
         {
-            (taken, tries_fast_path) = (taken + bytes, true);
+            (taken, fast_path_tries) = (taken + bytes, 2);
             if needs_input {
                 return Ok(Progress::NeedsInput);
             }
             continue;
         }
+        fast_path_tries = fast_path_tries.saturating_sub(1);
         let arrived = decoder.buffered_bytes();
         let request = match decoder.next() {
             Ok(Some(request)) => request,

@@ -256,6 +256,8 @@ getters! {
     lease_reads: bool = "lease-reads" |slot| slot.number() != 0;
     /// The data directory.
     dir: Arc<str> = "dir" |slot| slot.text();
+    /// Whether the write-ahead log may bypass the page cache.
+    log_direct_io: bool = "log-direct-io" |slot| slot.number() != 0;
     /// The size of a write-ahead log segment.
     segment_size: u64 = "segment-size" bytes;
     /// The log growth in bytes that triggers a snapshot.

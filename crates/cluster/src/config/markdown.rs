@@ -192,7 +192,7 @@ const SUBJECTS: &[(&str, Members)] = &[
     (
         "Storage",
         Members::Named(
-            "dir appendfsync appendonly disk-free-min segment-size snapshot-log-size log-keep-size \
+            "dir appendfsync appendonly disk-free-min log-direct-io segment-size snapshot-log-size log-keep-size \
              follower-log-max scrub-*",
         ),
     ),

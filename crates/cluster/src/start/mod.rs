@@ -128,6 +128,7 @@ async fn start_node(env: Env, args: StartArgs) -> io::Result<(Cluster, ReplicaFe
         Some(bus) => bus,
         None => listen().await?,
     };
+    log.set_direct_io(args.config.log_direct_io());
     let cluster = Cluster::new(Regions::new(env.clone(), args.config), timelines);
     let start = RaftArgs {
         env,

@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use quorate_memory::{Footprint, Visitor};
+use quorate_memory::{Footprint, Visitor, prefetch};
 
 use crate::number::{I64_TEXT_BYTES_MAX, parse_i64};
 
@@ -128,15 +128,17 @@ impl Str {
         }
     }
 
-    /// Prefetches the first 64 bytes into the CPU cache. It reads both ends, because they can span two cache lines.
-    pub fn prefetch(&self) -> u64 {
-        let bytes = match &self.0 {
-            Repr::Int(_) | Repr::Inline(_) => return 0,
-            Repr::Shared(bytes) | Repr::Raw(bytes) => bytes,
-            Repr::Heap(bytes) => &bytes[..],
-        };
-        let at = |i: usize| bytes.get(i).map_or(0, |byte| u64::from(*byte));
-        at(0) ^ at(bytes.len().min(64).saturating_sub(1))
+    /// Prefetches the first 64 bytes, and the reference counts before them, into the CPU cache.
+    #[inline]
+    pub fn prefetch(&self) {
+        match &self.0 {
+            Repr::Int(_) | Repr::Inline(_) => {}
+            Repr::Shared(bytes) | Repr::Raw(bytes) => {
+                prefetch(bytes.as_ptr().wrapping_sub(2 * size_of::<usize>()));
+                prefetch(bytes.as_ptr().wrapping_add(bytes.len().min(64) - 1));
+            }
+            Repr::Heap(bytes) => prefetch(bytes.as_ptr()),
+        }
     }
 
     /// Length in bytes.

@@ -14,6 +14,7 @@ use bytes::Bytes;
 use rustix::fs::{Advice, FallocateFlags, FlockOperation, Mode, OFlags};
 use rustix::io::Errno;
 
+use super::direct::DirectTail;
 use crate::clock::Instant;
 use crate::disk::{Completion, Disk, LOCK_FILE, Op, Queue, Space};
 use crate::random::Random;
@@ -70,21 +71,29 @@ impl RealDisk {
 
 impl Disk for RealDisk {
     fn submit(&self, queue: Queue, ops: Vec<Op>, done: Completion) {
-        self.writer(queue).submit(Submission { ops, done });
+        self.writer(queue).submit(Submission::new(ops, done));
     }
 
     fn submit_inline(&self, queue: Queue, ops: Vec<Op>, done: Completion) {
         let writer = self.writer(queue);
         match writer.state.try_write_inline(ops) {
             Ok(result) => done(result),
-            Err(ops) => writer.submit(Submission { ops, done }),
+            Err(ops) => writer.submit(Submission::new(ops, done)),
         }
+    }
+
+    fn submit_append(&self, ops: Vec<Op>, done: Completion) {
+        self.log.submit(Submission { ops, done, appends: true });
+    }
+
+    fn spawn_read(&self, read: Box<dyn FnOnce() + Send>) {
+        self.log_sync.submit(Submission::call(read));
     }
 
     fn space(&self, dir: &Path, found: Box<dyn FnOnce(Option<Space>) + Send>) {
         let dir = dir.to_owned();
         // Use the snapshot thread, where a hung disk does the least harm.
-        self.snapshot.submit(Submission { ops: Vec::new(), done: Box::new(move |_| found(space_of(&dir))) });
+        self.snapshot.submit(Submission::call(move || found(space_of(&dir))));
     }
 
     fn read(&self, path: &Path, offset: u64, len: usize) -> io::Result<Bytes> {
@@ -108,7 +117,7 @@ impl Disk for RealDisk {
             let _ = rustix::fs::fadvise(&file, 0, None, Advice::Random);
             Ok(read_at(&file, offset, len)?.into())
         };
-        self.snapshot.submit(Submission { ops: Vec::new(), done: Box::new(move |_| done(read())) });
+        self.snapshot.submit(Submission::call(move || done(read())));
     }
 
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
@@ -169,6 +178,18 @@ impl Disk for RealDisk {
 struct Submission {
     ops: Vec<Op>,
     done: Completion,
+    /// See [`Disk::submit_append`].
+    appends: bool,
+}
+
+impl Submission {
+    fn new(ops: Vec<Op>, done: Completion) -> Self {
+        Self { ops, done, appends: false }
+    }
+
+    fn call(f: impl FnOnce() + Send + 'static) -> Self {
+        Self::new(Vec::new(), Box::new(|_| f()))
+    }
 }
 
 /// A thread that executes submissions in FIFO order.
@@ -187,8 +208,9 @@ impl Writer {
         let state = Arc::new(WriterState::default());
         let mine = state.clone();
         let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
-            for Submission { ops, done } in queue {
-                let result = mine.handles.lock().unwrap_or_else(PoisonError::into_inner).execute(ops);
+            for Submission { ops, done, appends } in queue {
+                let execute = if appends { Handles::append } else { Handles::execute };
+                let result = execute(&mut mine.handles.lock().unwrap_or_else(PoisonError::into_inner), ops);
                 done(result);
                 mine.outstanding.fetch_sub(1, Ordering::Release);
             }
@@ -257,11 +279,43 @@ impl Drop for Writer {
 #[derive(Debug, Default)]
 struct Handles {
     open: Vec<(PathBuf, OwnedFd)>,
+    /// The file that the last submission has appended to with direct I/O.
+    direct: Option<DirectTail>,
+    /// The file system has refused direct I/O.
+    lacks_direct_io: bool,
 }
 
 impl Handles {
     fn execute(&mut self, ops: Vec<Op>) -> io::Result<()> {
+        self.end_direct()?;
         ops.into_iter().try_for_each(|op| self.execute_one(op))
+    }
+
+    /// Like [`Self::execute`], with direct I/O for the first operation if that is possible.
+    fn append(&mut self, ops: Vec<Op>) -> io::Result<()> {
+        let (Some(Op::Write { path, offset, bufs }), false) = (ops.first(), self.lacks_direct_io) else {
+            return self.execute(ops);
+        };
+        let mut tail = self.direct.take_if(|tail| tail.path.as_os_str() == path.as_os_str());
+        self.end_direct()?;
+        let file = self.file(path)?;
+        let result = tail
+            .take()
+            .map_or_else(|| DirectTail::begin(path.clone(), file), Ok)
+            .and_then(|begun| tail.insert(begun).append(file, *offset, bufs));
+        self.lacks_direct_io = tail.is_none() || matches!(result, Err(Errno::INVAL | Errno::OPNOTSUPP));
+        self.direct = tail;
+        match result {
+            Ok(true) => ops.into_iter().skip(1).try_for_each(|op| self.execute_one(op)),
+            Err(errno) if !self.lacks_direct_io => Err(with_context("write", path, errno)),
+            Ok(false) | Err(_) => self.execute(ops),
+        }
+    }
+
+    fn end_direct(&mut self) -> io::Result<()> {
+        let Some(tail) = self.direct.take() else { return Ok(()) };
+        let ended = self.position(&tail.path).map_or(Ok(()), |at| tail.end(&self.open[at].1));
+        ended.map_err(|errno| with_context("end direct I/O on", &tail.path, errno))
     }
 
     fn execute_one(&mut self, op: Op) -> io::Result<()> {
@@ -484,6 +538,36 @@ mod tests {
 
     fn ops(path: &Path, bytes: usize) -> Vec<Op> {
         vec![Op::Write { path: path.into(), offset: 0, bufs: vec![vec![7; bytes].into()] }]
+    }
+
+    #[test]
+    fn appends_store_the_same_bytes_as_writes() {
+        const FILE_BYTES: usize = (6 << 20) + 100;
+        for lacks_direct_io in [false, true] {
+            let dir = tempfile::tempdir().expect("a temporary directory");
+            let path = dir.path().join("file");
+            let mut handles = Handles { lacks_direct_io, ..Handles::default() };
+            handles
+                .execute(vec![Op::Create { path: path.clone(), len: FILE_BYTES as u64 }])
+                .expect("created");
+            let mut expected = Vec::new();
+            let sizes = [4096, 1, 200, 3900, 70_000, 5, 600_000, 90, 8191, 300_000, 4000];
+            for (n, size) in sizes.into_iter().cycle().enumerate() {
+                // The log overwrites its end-of-write mark.
+                expected.truncate(expected.len().saturating_sub(n % 3 * 40));
+                let bytes = Bytes::from(vec![n as u8 + 1; size.min(FILE_BYTES - expected.len())]);
+                let bufs = vec![bytes.slice(..1), bytes.slice(1..)];
+                let ops =
+                    vec![Op::Write { path: path.as_path().into(), offset: expected.len() as u64, bufs }];
+                if n % 7 == 6 { handles.execute(ops) } else { handles.append(ops) }.expect("written");
+                expected.extend_from_slice(&bytes);
+                let stored = fs::read(&path).expect("readable");
+                assert!(stored.len() == FILE_BYTES && stored.starts_with(&expected), "write {n}");
+                if expected.len() == FILE_BYTES {
+                    break;
+                }
+            }
+        }
     }
 
     #[test]

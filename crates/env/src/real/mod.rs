@@ -1,12 +1,14 @@
 //! The production environment, backed by the operating system (Linux).
 //!
 //! - `disk`: files, with one writer thread per queue.
+//! - `direct`: appends to the log with direct I/O.
 //! - `gradual_delete`: frees the space of large deleted files in steps.
 //! - `net`: TCP.
 //! - `local`: Unix sockets.
 //! - `io_threads`: threads that serve client connections.
 //! - `random`: the random number generator.
 
+mod direct;
 mod disk;
 pub(crate) mod gradual_delete;
 mod io_threads;

@@ -494,18 +494,20 @@ impl Keyspace {
         replies: &mut Replies,
         host: &mut dyn Host,
     ) {
-        if let Some(command) = self.lacks_memory_for(args) {
+        let seed = Random::for_command(seed, replies.n as u64, 0);
+        let mut executed = Executed::default();
+        if let Some(command) = self.plain_write(self.caller, db, args) {
+            replies.write(host, |reply| executed = self.execute_plain(command, db, args, seed, reply));
+        } else if let Some(command) = self.lacks_memory_for(args) {
             return replies
                 .write(host, |reply| reply.reject(Some(command), CallContext::Client, &CommandError::OOM));
-        }
-        if self.is_write_behind_full(db, args) {
+        } else if self.is_write_behind_full(db, args) {
             let command = command::resolve_logged(args, self.level()).ok();
             return replies
                 .write(host, |reply| reply.reject(command, CallContext::Client, &ORIGIN_BACKLOG_FULL));
+        } else {
+            replies.write(host, |reply| executed = self.execute_or_block(db, args, seed, reply));
         }
-        let seed = Random::for_command(seed, replies.n as u64, 0);
-        let mut executed = Executed::default();
-        replies.write(host, |reply| executed = self.execute_or_block(db, args, seed, reply));
         if let Some(wait) = executed.wait {
             let timeout_ms = wait.timeout_ms;
             self.block(id, db, args, wait);

@@ -500,6 +500,19 @@ impl<'a> BatchReader<'a> {
         out: &mut SmallVec<[Element<'a>; GROUP]>,
     ) -> Result<bool, BatchError> {
         for _ in 0..most {
+            if let [ELEMENT_COMMAND, rest @ ..] = self.rest {
+                // An element is large, so the usual kind is parsed in its place.
+                self.rest = rest;
+                out.push(Element::Command { user: DEFAULT_USER, follows: false, db: 0, args: Args::new() });
+                let Some(Element::Command { db, args, .. }) = out.last_mut() else {
+                    unreachable!("just added")
+                };
+                if let Err(error) = self.take_command_into(args).map(|number| *db = number) {
+                    out.pop();
+                    return Err(error);
+                }
+                continue;
+            }
             match self.next_element()? {
                 Some(element) => out.push(element),
                 None => return Ok(false),
@@ -567,16 +580,25 @@ impl<'a> BatchReader<'a> {
 
     #[inline(always)]
     fn take_command(&mut self) -> Result<(usize, Args<'a>), BatchError> {
+        let mut args = Args::new();
+        Ok((self.take_command_into(&mut args)?, args))
+    }
+
+    /// Returns the database.
+    #[inline(always)]
+    fn take_command_into(&mut self, args: &mut Args<'a>) -> Result<usize, BatchError> {
         let db = self.take_usize()?;
         let count = self.take_count(1)?;
         if count == 0 {
             return Err(BatchError::Damaged);
         }
-        let mut args = Args::with_capacity(count);
+        if count > args.inline_size() {
+            args.reserve_exact(count);
+        }
         for _ in 0..count {
             args.push(self.take_bytes()?);
         }
-        Ok((db, args))
+        Ok(db)
     }
 
     /// Reads a count of items that take at least `bytes_min` bytes each.

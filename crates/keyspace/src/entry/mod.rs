@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`batch`] | the encoding of an entry: commands, time and seed |
 //! | `apply` | executing the commands in order |
+//! | `read_only` | executing transactions and scripts that cannot write outside the log |
 //! | `transaction_reads` | measuring the reads of a transaction ahead |
 //! | `parallel` | executing expensive commands on several threads |
 //! | `lock_conflict` | rejecting or rerouting commands that need locked keys or other shards |
@@ -26,6 +27,7 @@ pub(crate) mod lock_conflict;
 pub(crate) mod parallel;
 pub(crate) mod prefetch;
 pub(crate) mod prepared;
+mod read_only;
 pub(crate) mod timers;
 mod transaction_reads;
 pub(crate) mod txn_records;

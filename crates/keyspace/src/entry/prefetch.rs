@@ -24,7 +24,7 @@ impl Keyspace {
             .map(|(db, key)| (&self.databases[db].table, self.hash(key)))
             .collect();
         if places.len() > 1 {
-            black_box(table::touch(&places, |_| ()));
+            table::touch(&places, |_| ());
         }
     }
 
@@ -34,10 +34,9 @@ impl Keyspace {
             self.worth_prefetching(keys).map(|(db, key)| (&self.databases[db], self.hash(key))).collect();
         let places: SmallVec<[_; GROUP]> = hashes.iter().map(|(db, hash)| (&db.table, *hash)).collect();
         let mut new: SmallVec<[_; GROUP]> = SmallVec::new();
-        black_box(table::touch(&places, |n| new.push(hashes[n])));
-        black_box(new.iter().fold(0, |sum, (db, hash)| {
-            sum ^ db.table.prefetch_insert(*hash) ^ db.watch_versions.last(*hash)
-        }));
+        table::touch(&places, |n| new.push(hashes[n]));
+        new.iter().for_each(|(db, hash)| db.table.prefetch_insert(*hash));
+        black_box(new.iter().fold(0, |sum, (db, hash)| sum ^ db.watch_versions.last(*hash)));
     }
 
     fn worth_prefetching<'a>(
@@ -83,7 +82,7 @@ impl Keyspace {
             (*known, last) = (KnownHash::new(key, hash), Some(((*db, *key), hash)));
         }
         if places.len() > 1 {
-            black_box(table::touch(&places, |_| ()));
+            table::touch(&places, |n| places[n].0.prefetch_insert(places[n].1));
         }
         hashes
     }

@@ -316,6 +316,7 @@ impl Keyspace {
     }
 
     /// Records the changes since the last call.
+    #[inline]
     pub(crate) fn flush_captures(&mut self) {
         let cdc = &mut self.events.cdc;
         cdc.is_fill = false;
@@ -325,6 +326,12 @@ impl Keyspace {
             }
             return;
         }
+        self.write_captures();
+    }
+
+    #[inline(never)]
+    fn write_captures(&mut self) {
+        let cdc = &mut self.events.cdc;
         let (pending, captures) = (std::mem::take(&mut cdc.pending), cdc.captures.clone());
         self.begin_command();
         for capture in &*captures {

@@ -36,6 +36,14 @@ impl Key {
         }
     }
 
+    /// Prefetches the bytes of a long key.
+    #[inline]
+    pub(crate) fn prefetch(&self) {
+        if let Repr::Heap(bytes) = &self.0 {
+            quorate_memory::prefetch(bytes.as_ptr());
+        }
+    }
+
     /// The approximate heap bytes in addition to the 24 inline bytes.
     #[must_use]
     pub(crate) fn heap_bytes(&self) -> usize {

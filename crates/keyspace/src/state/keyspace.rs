@@ -780,6 +780,12 @@ impl Keyspace {
         self.events.interest()
     }
 
+    /// Whether keyspace notifications are enabled.
+    #[must_use]
+    pub fn notifies(&self) -> bool {
+        self.events.notify_flags.any()
+    }
+
     /// Takes the events since the last call, in order.
     pub fn take_events(&mut self) -> Vec<KeyspaceEvent> {
         self.events.take()

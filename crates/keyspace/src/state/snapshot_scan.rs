@@ -224,7 +224,7 @@ impl SnapshotScan {
             };
             let mut go_on = true;
             let mut last = None;
-            for (hash, record) in table.iter_from(self.next_hash) {
+            for (hash, record) in table.scan_from(self.next_hash) {
                 // Stop only between two hashes, so that the cursor tells which records were visited.
                 if last != Some(hash) && (!go_on || steps >= steps_max) {
                     self.next_hash = hash;

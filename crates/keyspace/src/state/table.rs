@@ -9,7 +9,7 @@ mod records;
 mod stamp;
 
 use quorate_data::value::Value;
-use smallvec::SmallVec;
+use quorate_memory::prefetch;
 
 use self::records::Records;
 use crate::state::key::Key;
@@ -27,6 +27,9 @@ const DEPTH_MAX: u8 = 32;
 
 /// A segment grows by this many entries at a time.
 const ENTRIES_STEP: usize = 64;
+
+/// The number of entries in a cache line.
+const ENTRIES_IN_LINE: usize = 8;
 
 /// The low bits of a hash. They are always zero, and a segment stores the record's index in them.
 pub(crate) const SLOT_MASK: u64 = 0xffff;
@@ -71,6 +74,13 @@ impl Record {
         size_of::<Self>() + PLACE_BYTES + deadline_bytes + self.key.heap_bytes() + self.value.memory_bytes()
     }
 
+    /// Prefetches what the record points to.
+    #[inline]
+    fn prefetch_contents(&self) {
+        self.key.prefetch();
+        self.value.prefetch();
+    }
+
     /// Sets the version of a change that breaks a WATCH.
     pub(crate) fn touch(&mut self, version: u64) {
         self.stamp.set_version(version);
@@ -110,6 +120,7 @@ pub(crate) struct Table {
 
 /// The records whose hashes share their top `depth` bits.
 #[derive(Debug, Default)]
+#[repr(align(64))]
 struct Segment {
     depth: u8,
     /// Hashes with the record's index in the low bits, sorted by hash and then by key. A lookup costs two cache misses: one here and one in
@@ -192,12 +203,13 @@ impl Table {
         moved
     }
 
-    /// Prefetches the memory that [`Self::insert`] will change: the last page, and one word of each cache line of the entries that shift.
-    pub(crate) fn prefetch_insert(&self, hash: u64) -> u64 {
-        const ENTRIES_IN_LINE: usize = 8;
+    /// Prefetches the memory that [`Self::insert`] will change: the last page, and the entries that shift.
+    pub(crate) fn prefetch_insert(&self, hash: u64) {
         let segment = self.segment(self.segment_id(hash));
-        let behind = segment.entries[segment.guess(hash)..].iter().step_by(ENTRIES_IN_LINE);
-        behind.fold(segment.records.len() as u64, |sum, entry| sum ^ entry)
+        segment.records.prefetch_page(segment.entries.len() as u16);
+        segment.entries[segment.guess(hash)..]
+            .chunks(ENTRIES_IN_LINE)
+            .for_each(|line| prefetch(line.as_ptr()));
     }
 
     /// Removes and returns the record of `key`, whose hash is `hash`.
@@ -215,6 +227,18 @@ impl Table {
     pub(crate) fn iter_from(&self, from: u64) -> Iter<'_> {
         let segment = self.segment(self.segment_id(from));
         Iter { table: self, segment, i: segment.lower_bound(from), base: from }
+    }
+
+    /// Like [`Self::iter_from`], for a caller that reads the values of many records.
+    pub(crate) fn scan_from(&self, from: u64) -> impl Iterator<Item = (u64, &Record)> {
+        let mut records = self.iter_from(from);
+        std::iter::from_fn(move || {
+            let ahead =
+                |by| records.segment.entries.get(records.i + by).map(|entry| records.segment.record(*entry));
+            ahead(8).inspect(|record| prefetch::<Record>(*record));
+            ahead(4).inspect(|record| record.prefetch_contents());
+            records.next()
+        })
     }
 
     /// For an injected bug: picks a record by its memory location, which depends on the history of the table (R11).
@@ -350,33 +374,34 @@ impl Table {
 /// The number of commands prefetched together: enough to keep the memory bus busy, and few enough to stay in the L1 cache.
 pub(crate) const GROUP: usize = 16;
 
-/// Prefetches the records and values of these hashes, one pointer level at a time for all of them; see [`crate::entry::prefetch`]. The
-/// result only keeps the compiler from removing the reads. `missing` is called with the position of each hash that has no record.
-pub(crate) fn touch(places: &[(&Table, u64)], mut missing: impl FnMut(usize)) -> u64 {
-    let mut sum = 0;
-    let segments: SmallVec<[(&Segment, u64); GROUP]> =
-        places.iter().map(|(table, hash)| (table.segment(table.segment_id(*hash)), *hash)).collect();
-    for (segment, hash) in &segments {
-        sum ^= segment.entries.get(segment.guess(*hash)).copied().unwrap_or_default();
-    }
-    let mut slots: SmallVec<[(&Records, u16); GROUP]> = SmallVec::new();
-    for (n, (segment, hash)) in segments.iter().enumerate() {
-        let i = segment.lower_bound(*hash);
-        if segment.has_hash(i, *hash) {
-            let slot = slot_of(segment.entries[i]);
-            sum ^= segment.records.page_len(slot) as u64;
-            slots.push((&segment.records, slot));
-        } else {
-            missing(n);
+/// Prefetches the records and values of these hashes, one pointer level at a time for all of them; see [`crate::entry::prefetch`].
+/// `missing` is called with the position of each hash that has no record.
+pub(crate) fn touch(places: &[(&Table, u64)], mut missing: impl FnMut(usize)) {
+    for (group, first) in places.chunks(GROUP).zip((0..).step_by(GROUP)) {
+        let mut found = [(group[0].0.segment(0), None); GROUP];
+        let found = &mut found[..group.len()];
+        for ((segment, _), (table, hash)) in found.iter_mut().zip(group) {
+            *segment = table.segment(table.segment_id(*hash));
+            prefetch::<Segment>(*segment);
         }
+        for ((segment, _), (_, hash)) in found.iter().zip(group) {
+            let guess = segment.entries.as_ptr().wrapping_add(segment.guess(*hash));
+            [guess, guess.wrapping_sub(ENTRIES_IN_LINE), guess.wrapping_add(ENTRIES_IN_LINE)]
+                .into_iter()
+                .for_each(prefetch);
+        }
+        for (((segment, slot), (_, hash)), n) in found.iter_mut().zip(group).zip(first..) {
+            let i = segment.lower_bound(*hash);
+            if segment.has_hash(i, *hash) {
+                segment.records.prefetch_page(*slot.insert(slot_of(segment.entries[i])));
+            } else {
+                missing(n);
+            }
+        }
+        let records = || found.iter().filter_map(|(segment, slot)| Some(segment.records.get((*slot)?)));
+        records().for_each(|record| prefetch::<Record>(record));
+        records().for_each(Record::prefetch_contents);
     }
-    for (records, slot) in &slots {
-        sum ^= records.get(*slot).version();
-    }
-    for (records, slot) in &slots {
-        sum ^= records.get(*slot).value.prefetch();
-    }
-    sum
 }
 
 /// The top `depth` bits.
@@ -403,6 +428,11 @@ impl Segment {
         let entries = &self.entries[..];
         let Some(entry) = entry_at_least(hash) else { return entries.len() };
         let mut i = self.guess(hash);
+        // A second interpolation leaves an error of a few entries. Counting those takes no branch that the CPU could mispredict.
+        if let Some(last) = entries.len().checked_sub(ENTRIES_IN_LINE) {
+            let from = (2 * i).saturating_sub(self.guess(entries[i]) + ENTRIES_IN_LINE / 2).min(last);
+            i = from + entries[from..from + ENTRIES_IN_LINE].iter().filter(|other| **other < entry).count();
+        }
         while i < entries.len() && entries[i] < entry {
             i += 1;
         }

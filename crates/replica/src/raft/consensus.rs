@@ -44,7 +44,7 @@ use crate::identity::Identity;
 use crate::snapshot::SnapshotStore;
 use crate::timing::Timing;
 use crate::transport::connection_limit::ConnectionLimiter;
-use crate::transport::messages::{LogDoubts, Probe};
+use crate::transport::messages::{LogDoubts, Probe, SnapshotPhase};
 use crate::transport::{ClusterSubscribers, Keyring, Peers, Publisher, Shutdown};
 use crate::types::NodeId;
 
@@ -84,6 +84,7 @@ pub struct Consensus {
     pub(crate) log: Log,
     pub(crate) events: EventSender,
     pub(crate) probe: Arc<Mutex<Probe>>,
+    pub(crate) snapshot_phase: Arc<Mutex<SnapshotPhase>>,
     pub(crate) witness_metadata: Arc<WitnessMetadata>,
     pub(crate) host_state: Arc<HostState>,
     pub(crate) snapshots: SnapshotStore,

@@ -19,7 +19,7 @@ use crate::runtime::adaptive_timeouts::RaftClock;
 use crate::timing::Timing;
 use crate::transport::Peers;
 use crate::transport::messages::Request;
-use crate::types::NodeId;
+use crate::types::{LogId, NodeId};
 
 /// How often the quorum and the round-trip times are checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(50);
@@ -27,6 +27,25 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a leader keeps trying without a quorum before it goes silent. Longer on a slow network.
 const QUORUM_LOSS_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// What this node has told the others. It is recorded before the message leaves, whereas openraft's metrics follow later.
+#[derive(Default)]
+pub(crate) struct Announced {
+    /// The highest commit index. No other node has applied more of this node's term.
+    committed: AtomicU64,
+    /// This node has given up all earlier terms, by a vote or a leadership transfer.
+    term: AtomicU64,
+}
+
+impl Announced {
+    pub(crate) fn commit(&self, committed: Option<LogId>) {
+        self.committed.fetch_max(committed.map_or(0, |id| id.index), Ordering::SeqCst);
+    }
+
+    pub(crate) fn end_terms_before(&self, term: u64) {
+        self.term.fetch_max(term, Ordering::SeqCst);
+    }
+}
 
 /// The leader lease and the quorum check of one shard.
 #[derive(Clone)]
@@ -39,23 +58,47 @@ pub(crate) struct Leadership {
     pub(crate) is_silent: Arc<AtomicBool>,
     /// When this node last accepted a heartbeat, or 0 if never. See [`super::heartbeat`].
     pub(crate) heard_ns: Arc<AtomicU64>,
+    pub(crate) announced: Arc<Announced>,
     pub(crate) region_lease: RegionLease,
 }
 
 impl Leadership {
+    /// The length of the lease on openraft's clock, and that clock's change count.
+    fn lease(&self) -> (Duration, u64) {
+        let lease = self.timing.election.1.mul_f64(1.0 - self.timing.drift);
+        let lease = if is_injected(Bug::NoLeaseMargin) { self.timing.election.1 } else { lease };
+        self.raft_clock.lease(if self.timing.lease_reads { lease } else { Duration::ZERO })
+    }
+
+    /// Whether the lease proves that no node has a later state than the one after this entry. An entry of the leader's own term follows all
+    /// that earlier leaders have committed. Unlike [`Self::read_index`], this involves no other task.
+    pub(crate) fn is_current(&self, term: u64, index: u64) -> bool {
+        let ((age, changes), metrics) = (self.lease(), self.raft.metrics());
+        let metrics = metrics.borrow_watched();
+        let is_only_voter = || {
+            let mut voters = metrics.membership_config.membership().get_joint_config().iter().flatten();
+            voters.all(|id| *id == metrics.id)
+        };
+        let has_lease = metrics.last_quorum_acked.is_some_and(|at| self.raft_clock.now() < at.0 + age)
+            && self.raft_clock.changes() == changes;
+        (metrics.state, metrics.current_term) == (ServerState::Leader, term)
+            && (has_lease || is_only_voter() || is_injected(Bug::InlineReadAfterLease))
+            && (self.announced.committed.load(Ordering::SeqCst) <= index
+                || is_injected(Bug::InlineReadBeforeApply))
+            && self.announced.term.load(Ordering::SeqCst) <= term
+            && self.region_lease.is_valid()
+    }
+
     /// Returns the read index: the entry that a linearizable read must wait for. While the leader lease is valid no message is needed;
     /// otherwise a majority must confirm the leadership. Fails if no majority responds or another node leads.
     pub(crate) async fn read_index(&self) -> Result<u64, String> {
-        let lease = self.timing.election.1.mul_f64(1.0 - self.timing.drift);
-        let lease = if is_injected(Bug::NoLeaseMargin) { self.timing.election.1 } else { lease };
         loop {
             if !self.region_lease.is_valid() {
                 return Err(
                     "the primary region has no lease from the standby region or the arbiter".to_owned()
                 );
             }
-            let (age, changes) =
-                self.raft_clock.lease(if self.timing.lease_reads { lease } else { Duration::ZERO });
+            let (age, changes) = self.lease();
             let option = LinearizerOption::new(Some(age), true).with_wait_timeout(self.timing.election.1);
             let linearizer = self.raft.get_read_linearizer(option).await.map_err(|e| e.to_string())?;
             if self.raft_clock.changes() == changes {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
-use std::ops::{Bound, RangeBounds};
+use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -16,6 +16,7 @@ use quorate_keyspace::batch;
 use quorate_log::{Log, ShardId};
 use tokio::sync::oneshot;
 
+use super::leader_lease::Announced;
 use crate::codec::{EntryKind, decode_entry, decode_vote, encode_entry, v5};
 use crate::durable::durable;
 use crate::integrity::Integrity;
@@ -33,24 +34,28 @@ pub(crate) struct LogStorage {
     pub(super) log: Log,
     pub(super) shard: ShardId,
     pub(super) integrity: Arc<Integrity>,
+    pub(super) announced: Arc<Announced>,
     /// Whether this node is the only voter.
     pub(crate) is_only_voter: Arc<AtomicBool>,
 }
 
 impl LogStorage {
     pub(crate) fn new(log: Log, shard: ShardId) -> Self {
-        Self { log, shard, integrity: Arc::default(), is_only_voter: Arc::default() }
+        Self {
+            log,
+            shard,
+            integrity: Arc::default(),
+            announced: Arc::default(),
+            is_only_voter: Arc::default(),
+        }
     }
 
-    /// Reads entries. Those that are not cached are read in steps, so that heartbeats go out in between (R20).
     async fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
-        let mut reading = self.log.begin_read(self.shard, from..to, max_bytes)?;
-        loop {
-            if let Some(records) = reading.step()? {
-                return records.into_iter().map(decode_entry).collect();
-            }
-            tokio::task::yield_now().await;
-        }
+        read_records(&self.log, self.shard, from..to, max_bytes)
+            .await?
+            .into_iter()
+            .map(decode_entry)
+            .collect()
     }
 
     /// Appends entries and fsyncs them before they are acknowledged, regardless of `appendfsync`.
@@ -78,6 +83,29 @@ impl LogStorage {
 
     fn vote(&self) -> io::Result<Option<Vote>> {
         self.log.vote(self.shard).map(|bytes| decode_vote(&bytes)).transpose()
+    }
+}
+
+/// Like [`Log::read`], but another thread reads the entries that are not cached, so that heartbeats do not wait for the disk (R20).
+pub(crate) async fn read_records(
+    log: &Log,
+    shard: ShardId,
+    range: Range<u64>,
+    max_bytes: usize,
+) -> io::Result<Vec<quorate_log::Entry>> {
+    let mut reading = log.begin_read(shard, range, max_bytes)?;
+    loop {
+        let step;
+        if reading.needs_disk() {
+            let (tx, rx) = oneshot::channel();
+            reading.step_in_background(|reading, step| drop(tx.send((reading, step))));
+            (reading, step) = rx.await.map_err(io::Error::other)?;
+        } else {
+            step = reading.step();
+        }
+        if let Some(records) = step? {
+            return Ok(records);
+        }
     }
 }
 
@@ -142,10 +170,10 @@ impl RaftLogReader<TypeConfig> for LogStorage {
     /// Reads entries for replication. A leader does not purge entries that it is sending, but a former leader may, while a stream of its
     /// old term is still reading. An error would stop the node, so this returns no entries instead, and openraft retries.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        if self.log.state(self.shard).purged.is_some_and(|(index, _)| start <= index) {
-            return Ok(Vec::new());
-        }
         let entries = match self.read(start, end, APPEND_BYTES_MAX).await {
+            Err(_) if self.log.state(self.shard).purged.is_some_and(|(index, _)| start <= index) => {
+                return Ok(Vec::new());
+            }
             // The follower gets a snapshot instead.
             Err(error) if error.kind() == io::ErrorKind::InvalidData => {
                 self.integrity.suspect();
@@ -177,6 +205,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
+        self.announced.end_terms_before(vote.leader_id.term);
         if is_injected(Bug::ForgetVote) && !vote.committed {
             return Ok(());
         }

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 use std::future::{Future, poll_fn};
 use std::io;
+use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -24,6 +25,7 @@ use tokio::sync::mpsc;
 
 use quorate_keyspace::level::behaviour;
 
+use super::leader_lease::Announced;
 use super::match_search::{MatchSearch, Step};
 use crate::codec::{decode, encode, v5};
 use crate::runtime::adaptive_timeouts::{self, RaftClock};
@@ -37,6 +39,9 @@ const PIPELINE_MAX: usize = 64;
 /// How long a request that only advances the commit index is delayed. A request with entries that follows in time carries the index for
 /// free.
 const COMMIT_DELAY: Duration = Duration::from_millis(2);
+/// The commit of a request of this size is not delayed. The follower then applies it at the same time as the leader, and not while it
+/// should acknowledge the next one.
+const PROMPT_COMMIT_BYTES: usize = 16 << 10;
 /// The delay before reconnecting to an unreachable follower.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// The maximum backoff of the shards other than shard 0, of which there may be many.
@@ -55,6 +60,7 @@ pub(crate) struct Network {
     pub(crate) raft_clock: Arc<RaftClock>,
     /// Mutes a leader without a quorum; see [`super::leader_lease`].
     pub(crate) is_silent: Arc<AtomicBool>,
+    pub(crate) announced: Arc<Announced>,
     pub(crate) membership: Arc<Mutex<StoredMembership>>,
     pub(crate) log: Log,
     pub(crate) shard: ShardId,
@@ -72,6 +78,7 @@ impl Network {
             snapshots: self.snapshots.clone(),
             raft_clock: self.raft_clock.clone(),
             is_silent: self.is_silent.clone(),
+            announced: self.announced.clone(),
             target,
             to_witness: node.role == Role::Witness,
             purpose,
@@ -106,6 +113,7 @@ pub(crate) struct PeerClient {
     snapshots: SnapshotStore,
     raft_clock: Arc<RaftClock>,
     is_silent: Arc<AtomicBool>,
+    announced: Arc<Announced>,
     target: NodeId,
     to_witness: bool,
     purpose: Purpose,
@@ -119,8 +127,6 @@ pub(crate) struct PeerClient {
 
 type Rpc<T> = Result<T, RPCError<TypeConfig>>;
 type Appended = Rpc<StreamAppendResult<TypeConfig>>;
-/// A follower's response, and whether it is the last response to its message.
-type AppendResponse = (Appended, bool);
 
 /// The send times, by openraft's clock, of the messages whose responses openraft has not processed yet.
 ///
@@ -160,6 +166,13 @@ fn unexpected(response: Response) -> RPCError<TypeConfig> {
 
 impl PeerClient {
     async fn call(&self, request: Request) -> Rpc<Response> {
+        match &request {
+            Request::Heartbeat(heartbeat) => self.announced.commit(heartbeat.leader_commit),
+            Request::Transfer(transfer) if !is_injected(Bug::InlineReadDuringTransfer) => {
+                self.announced.end_terms_before(transfer.from_leader().leader_id.term + 1);
+            }
+            _ => {}
+        }
         let limit = self.peers.round_trip(self.target).timeout(REQUEST_TIMEOUT);
         self.peers.call(self.target, request, limit).await.map_err(|e| unreachable(&e))
     }
@@ -265,7 +278,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let (peers, target) = (self.peers.clone(), self.target);
             let eager = move || peers.is_waiting(target);
             let unprocessed = UnprocessedSends::default();
-            let sent = unprocessed.clone();
+            let (sent, announced) = (unprocessed.clone(), self.announced.clone());
             let (identity, run) = (self.peers.identity().clone(), connection.run);
             let note = move |term, index| {
                 identity.record_acknowledged(term, target, run, index).map_err(io::Error::other)
@@ -275,10 +288,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 let pumped = tokio::select! {
                     biased;
                     Ok(()) = ends.changed() => Err(io::Error::other("the follower is too far behind")),
-                    pumped = pump(connection, input, &tx, &sent, eager, note) => pumped,
+                    pumped = pump(connection, input, &tx, &sent, &announced, eager, note) => pumped,
                 };
                 match (pumped, idle) {
-                    (Err(error), _) => drop(tx.send((Err(unreachable(&error)), true)).await),
+                    (Err(error), _) => drop(tx.send(Err(unreachable(&error))).await),
                     (Ok(connection), Some(idle)) => *idle.lock().expect("not poisoned") = connection,
                     (Ok(_), None) => {}
                 }
@@ -357,8 +370,6 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 
 /// An append message that awaits its response.
 struct InFlight {
-    /// The commit-only requests that were merged into this message.
-    merged: Vec<Option<LogId>>,
     sent: Instant,
     /// The term of the leader that sent it.
     term: u64,
@@ -368,17 +379,16 @@ struct InFlight {
 
 /// The response stream for openraft. When openraft polls for the next response, it has processed the previous one.
 fn response_stream(
-    answers: mpsc::Receiver<AppendResponse>,
+    answers: mpsc::Receiver<Appended>,
     unprocessed: UnprocessedSends,
 ) -> impl Stream<Item = Appended> + Send {
     futures_util::stream::unfold(
         (answers, unprocessed, false),
-        async |(mut answers, unprocessed, was_last)| {
-            if was_last {
+        async |(mut answers, unprocessed, has_yielded)| {
+            if has_yielded {
                 unprocessed.mark_processed();
             }
-            let (answer, is_last) = answers.recv().await?;
-            Some((answer, (answers, unprocessed, is_last)))
+            Some((answers.recv().await?, (answers, unprocessed, true)))
         },
     )
 }
@@ -388,8 +398,9 @@ fn response_stream(
 async fn pump<S>(
     connection: Connection,
     mut input: S,
-    answers: &mpsc::Sender<AppendResponse>,
+    answers: &mpsc::Sender<Appended>,
     unprocessed: &UnprocessedSends,
+    announced: &Announced,
     eager: impl Fn() -> bool,
     note: impl Fn(u64, u64) -> io::Result<()>,
 ) -> io::Result<Option<Connection>>
@@ -397,16 +408,19 @@ where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
     let Connection { mut reader, mut writer, run, max_level } = connection;
-    // Commit-only requests are merged into the next message. The response to that message is valid for them too, because the follower sent
-    // it after they were created.
+    // Commit-only requests are merged into the next message. openraft applies the response to that message to them too.
     let mut outstanding: VecDeque<InFlight> = VecDeque::new();
     let mut held: Option<AppendEntriesRequest<TypeConfig>> = None;
-    let mut merged = Vec::new();
+    // The last large entry that was sent, until the follower has been told that it is committed.
+    let mut large: Option<LogId> = None;
     let mut open = true;
+    let (mut wait, mut closed) = (pin!(quorate_env::sleep(STALL_TIMEOUT)), pin!(answers.closed()));
     while open || held.is_some() || !outstanding.is_empty() {
-        let stalled =
-            outstanding.front().map_or(STALL_TIMEOUT, |o| o.timeout.saturating_sub(o.sent.elapsed()));
-        let wait = quorate_env::sleep(if held.is_some() { COMMIT_DELAY } else { stalled });
+        if held.is_some() {
+            wait.as_mut().reset(Instant::now() + COMMIT_DELAY);
+        } else if let Some(oldest) = outstanding.front() {
+            wait.as_mut().reset(oldest.sent + oldest.timeout);
+        }
         let request =
             poll_fn(|cx| adaptive_timeouts::as_of(unprocessed.oldest(), || input.poll_next_unpin(cx)));
         let send = tokio::select! {
@@ -419,7 +433,8 @@ where
                     if let Ok(Some(last)) = &result {
                         note(to.term, last.index)?;
                     }
-                    if !deliver_response(answers, to, result).await {
+                    let is_refused = result.is_err();
+                    if answers.send(Ok(result)).await.is_err() || is_refused {
                         return Ok(None);
                     }
                     next = reader.buffered()?;
@@ -428,11 +443,10 @@ where
             }
             request = request, if open && outstanding.len() < PIPELINE_MAX => {
                 let Some(request) = request else { open = false; continue };
-                if let Some(earlier) = held.take() {
-                    merged.push(earlier.prev_log_id);
-                }
+                held = None;
+                let commits_large = large.is_some() && large <= request.leader_commit;
                 // Delay a commit-only request if the follower is not waiting for it, or if a response is due that may bring more to send.
-                if request.entries.is_empty() && !(eager() && outstanding.is_empty()) {
+                if request.entries.is_empty() && !(commits_large || eager() && outstanding.is_empty()) {
                     held = Some(request);
                     continue;
                 }
@@ -442,48 +456,30 @@ where
             () = std::future::ready(()), if held.is_some() && outstanding.is_empty() && eager() => {
                 held.take().expect("checked by the guard")
             }
-            () = answers.closed() => return Ok(None),
-            () = wait, if held.is_some() || !outstanding.is_empty() => match held.take() {
+            () = &mut closed => return Ok(None),
+            () = &mut wait, if held.is_some() || !outstanding.is_empty() => match held.take() {
                 Some(request) => request,
                 None => return Err(io::ErrorKind::TimedOut.into()),
             },
         };
+        announced.commit(send.leader_commit);
         encode_append(&mut writer, &send);
+        large = large.filter(|large| Some(*large) > send.leader_commit);
+        if writer.buffered_bytes() >= PROMPT_COMMIT_BYTES {
+            large = send.entries.last().map(|entry| entry.log_id);
+        }
         let max_wait = STALL_TIMEOUT + Duration::from_nanos(writer.buffered_bytes() as u64 * NS_PER_BYTE);
-        let merged = std::mem::take(&mut merged);
         let sent = Instant::now();
         unprocessed.push(adaptive_timeouts::now());
         let term = send.vote.leader_id().term;
-        outstanding.push_back(InFlight { merged, sent, term, timeout: max_wait });
+        outstanding.push_back(InFlight { sent, term, timeout: max_wait });
         quorate_env::timeout(max_wait, writer.flush()).await.map_err(|_| io::ErrorKind::TimedOut)??;
         if is_injected(Bug::AcknowledgeBeforeMajority) {
             let last = send.entries.last().map(|e| e.log_id).or(send.prev_log_id);
-            deliver_response(
-                answers,
-                InFlight { merged: Vec::new(), sent, term, timeout: max_wait },
-                Ok(last),
-            )
-            .await;
+            let _ = answers.send(Ok(Ok(last))).await;
         }
     }
     Ok(Some(Connection { reader, writer, run, max_level }))
-}
-
-/// Delivers the response to a message and to the requests merged into it. Returns false to end the stream.
-async fn deliver_response(
-    answers: &mpsc::Sender<AppendResponse>,
-    to: InFlight,
-    result: StreamAppendResult<TypeConfig>,
-) -> bool {
-    if result.is_ok() {
-        for last in to.merged {
-            if answers.send((Ok(Ok(last)), false)).await.is_err() {
-                return false;
-            }
-        }
-    }
-    let go_on = result.is_ok();
-    answers.send((Ok(result), true)).await.is_ok() && go_on
 }
 
 /// The contents of a snapshot transfer.
@@ -594,13 +590,10 @@ mod tests {
         let (first, second) = (Instant::from_nanos(1), Instant::from_nanos(2));
         [first, second].into_iter().for_each(|sent| unprocessed.push(sent));
         let (tx, rx) = mpsc::channel(4);
-        for is_last in [false, true, true] {
-            tx.send((Ok(Ok(None)), is_last)).await.expect("the channel has capacity");
+        for _ in 0..2 {
+            tx.send(Ok(Ok(None))).await.expect("the channel has capacity");
         }
         let mut answers = std::pin::pin!(response_stream(rx, unprocessed.clone()));
-        assert!(
-            answers.next().await.expect("the response to a request merged into the first message").is_ok()
-        );
         assert!(answers.next().await.expect("the response to the first message").is_ok());
         assert_eq!(unprocessed.oldest(), Some(first), "openraft may not have processed it yet");
         assert!(answers.next().await.expect("the second's").is_ok());

@@ -41,7 +41,7 @@ use crate::transport::connection_limit::{ConnectionLimiter, ConnectionSlot};
 use crate::transport::frame::{MESSAGE_BYTES_MAX, MessageReader, MessageWriter, read_small};
 use crate::transport::handshake::{self, AuthenticatedCaller};
 use crate::transport::identify::{DISCOVERY_TIMEOUT, IDENTIFY_TIMEOUT, send};
-use crate::transport::messages::{Probe, ReadIndex, Request, Response, SnapshotHeader};
+use crate::transport::messages::{Probe, ReadIndex, Request, Response, SnapshotHeader, SnapshotPhase};
 use crate::transport::regions::RegionRequest;
 use crate::transport::shutdown::Shutdown;
 use crate::transport::{
@@ -81,6 +81,7 @@ pub(crate) struct RpcServer {
     /// This node is the only voter, so it cannot have granted a lease to another node.
     pub(crate) is_only_voter: Arc<std::sync::atomic::AtomicBool>,
     pub(crate) probe: Arc<std::sync::Mutex<Probe>>,
+    pub(crate) snapshot_phase: Arc<std::sync::Mutex<SnapshotPhase>>,
     pub(crate) witness_metadata: Arc<WitnessMetadata>,
     pub(crate) host_state: Arc<HostState>,
     pub(crate) digests: Arc<DigestHistory>,
@@ -438,6 +439,9 @@ impl RpcServer {
                 self.probe().applied,
                 self.proposer.level.load(Ordering::Relaxed),
             ),
+            Request::SnapshotPhase => {
+                Response::SnapshotPhase(*self.snapshot_phase.lock().expect("not poisoned"))
+            }
             Request::CopyStatus => Response::CopyStatus(self.host_state.status(&self.raft)),
             Request::DigestAt(index) => Response::Digest(self.digests.at(index)),
             Request::ContentsAt(point) => Response::Contents {

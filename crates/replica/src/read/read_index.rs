@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_env::Instant;
+use quorate_keyspace::batch::only_element;
 
 use crate::client::{Client, OrderedCallback};
 use crate::raft::read_readiness::ReadFreshness;
@@ -22,6 +23,8 @@ const IN_FLIGHT_MAX: usize = 2;
 /// A read, or a callback that must run in order with the reads of its connection.
 pub(crate) enum Read {
     Command(Rc<dyn Client>),
+    /// A script or a transaction that cannot write, as a payload with one element.
+    Element(Rc<dyn Client>, Vec<u8>),
     /// A callback for the client with this ID.
     Local(u64, OrderedCallback),
     /// This many reads that another thread executes.
@@ -38,6 +41,8 @@ pub(crate) struct ReadBatch {
     /// The number of bytes of `lines` that have been executed.
     pub(crate) done: usize,
     pub(crate) items: VecDeque<Read>,
+    /// The size of the payloads in `items`.
+    payload_bytes: usize,
     /// The number of commands added to the batch.
     pub(crate) commands: u64,
     /// When the oldest read arrived.
@@ -68,6 +73,7 @@ impl ReadBatch {
             lines: Vec::new(),
             done: 0,
             items: VecDeque::new(),
+            payload_bytes: 0,
             commands: 0,
             since: Instant::now(),
             asked: None,
@@ -116,7 +122,7 @@ impl ReadQueue {
     }
 
     /// Removes the reads that match `is_turned_away` from `first`, the oldest batch, together with everything else that their clients have
-    /// queued.
+    /// queued. A script or a transaction at the front of `first` is removed in the same way.
     pub(crate) fn take_rerouted(
         &mut self,
         first: &mut ReadBatch,
@@ -124,6 +130,9 @@ impl ReadQueue {
     ) -> PipelinesByClient {
         let (mut lines, mut clients, mut runs) =
             (&first.lines[first.done..], BTreeSet::new(), PipelinesByClient::default());
+        if let Some(Read::Element(client, _)) = first.items.front() {
+            clients.insert(client.id());
+        }
         for item in &first.items {
             let Read::Command(client) = item else { continue };
             let (_, args, rest) = command_buffer::take(lines);
@@ -148,6 +157,10 @@ impl ReadQueue {
                 }
                 match item {
                     Read::Local(client, f) if clients.contains(&client) => runs.local(client, f),
+                    Read::Element(client, payload) if clients.contains(&client.id()) => {
+                        chunk.commands -= 1;
+                        runs.write(client, &only_element(&payload), Vec::new());
+                    }
                     item => chunk.items.push_back(item),
                 }
             }
@@ -175,6 +188,28 @@ impl ReadQueue {
         command_buffer::put(&mut chunk.lines, db, args);
         chunk.items.push_back(Read::Command(client));
         chunk.commands += 1;
+    }
+
+    /// Adds a script or a transaction.
+    pub(crate) fn element(&mut self, client: Rc<dyn Client>, payload: Vec<u8>) {
+        let chunk = self.open_batch();
+        chunk.payload_bytes += payload.len();
+        chunk.items.push_back(Read::Element(client, payload));
+        chunk.commands += 1;
+    }
+
+    /// Gives the batches that need a read index the applied one, which this node has granted to itself.
+    pub(crate) fn grant(&mut self, ReadIndex { index, now_ms }: ReadIndex) {
+        for chunk in self.batches.iter_mut().filter(|chunk| chunk.is_due(index)) {
+            chunk.start_request(&mut self.next);
+            chunk.state = State::Ready(index, now_ms);
+            self.freshness.on_granted();
+        }
+    }
+
+    /// Whether a batch needs a read index.
+    pub(crate) fn has_due(&self, applied: u64) -> bool {
+        self.batches.iter().any(|chunk| chunk.is_due(applied))
     }
 
     /// Adds `count` reads that another thread executes once `f` is called.
@@ -265,7 +300,7 @@ impl ReadQueue {
 
     /// The size of the queued commands, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.batches.iter().map(|c| c.lines.len()).sum()
+        self.batches.iter().map(|c| c.lines.len() + c.payload_bytes).sum()
     }
 
     /// Puts back a batch that could not be executed yet. It keeps its position and gets a new read index, because the old response may have

@@ -28,8 +28,6 @@ use crate::write::outbox::{Stamp, Target};
 const GARBAGE_SLICE: usize = 500;
 /// Background work runs when the event loop is idle, and gets at least one part in this many (25 %) under load.
 const BACKGROUND_SHARE_DIVISOR: u32 = 4;
-/// The log growth that triggers a snapshot on a witness, or on a node that is low on disk space.
-const SHORT_SNAPSHOT_LOG_BYTES: u64 = 8 << 20;
 /// The interval of the periodic sweep, which checks timeouts and key expiry.
 pub(super) const SWEEP_INTERVAL: Duration = Duration::from_millis(100);
 /// After this long without a read, a node issues one itself to check that it could serve reads.
@@ -78,8 +76,9 @@ impl EventLoop {
 
     async fn run_loop(mut self) -> io::Result<()> {
         let shared = self.replica.shared.clone();
+        let mut sleep = std::pin::pin!(clock::sleep_until(self.replica.next_timer()));
         loop {
-            let sleep = clock::sleep_until(self.replica.next_timer());
+            sleep.as_mut().reset(self.replica.next_timer());
             let busy = self.replica.can_write_snapshot() || shared.inner.borrow().is_busy();
             let logged = shared.inner.borrow().growth.total;
             let (mut first, mut is_idle) = (None, false);
@@ -91,7 +90,7 @@ impl EventLoop {
                     shared.inner.borrow_mut().reads.on_response(number, answer);
                 }
                 () = shared.wakeup.notified() => {}
-                () = sleep => {}
+                () = &mut sleep => {}
                 () = tokio::task::yield_now(), if busy => is_idle = true,
             }
             if !self.drain(first).await? {
@@ -101,8 +100,13 @@ impl EventLoop {
                 let mut inner = shared.inner.borrow_mut();
                 let answered = inner.take_replied_count();
                 // If an entry costs no wake-up, waiting for more clients gains nothing.
-                let expected =
-                    if answered > 0 && shared.consensus.log.appends_inline() { 0 } else { answered };
+                // Nor does it for a single client, whose next command starts the next batch anyway.
+                let is_single = answered == 1 && inner.outbox.open_len() == 0;
+                let expected = if is_single || answered > 0 && shared.consensus.log.appends_inline() {
+                    0
+                } else {
+                    answered
+                };
                 self.batch_pacer.on_replies(expected, inner.outbox.open_len());
             }
             // An idle iteration has brought no new commands.
@@ -182,7 +186,12 @@ impl Replica {
     /// Applies `work`, and executes the reads whose read index is then applied.
     async fn execute(&self, work: Vec<Entries>) -> io::Result<()> {
         {
-            let inner = self.shared.inner.borrow();
+            let mut inner = self.shared.inner.borrow_mut();
+            if inner.reads.has_due(inner.keyspace.index())
+                && let Some(granted) = self.lease_read_index(&inner)
+            {
+                inner.reads.grant(granted);
+            }
             if work.is_empty() && !inner.reads.has_ready(inner.keyspace.index()) {
                 return Ok(());
             }
@@ -599,24 +608,7 @@ impl Replica {
             // Any batch of this run cleans up after earlier runs.
             inner.outbox.tick();
         }
-        let grown = inner.growth.total - inner.growth.at_snapshot;
-        let due = inner.options.snapshot_log_bytes.max(inner.growth.last_snapshot_bytes);
-        // A snapshot that is being sent to a follower must not be superseded again and again: see `SnapshotStore::remove_old`.
-        let due = if inner.snapshots.is_sending() { due * 4 } else { due };
-        // A snapshot allows log compaction, which frees disk space.
-        let room = self.shared.consensus.disk_space();
-        let is_short = room.is_some_and(|room| room.is_short);
-        let due = if is_short || inner.is_witness { due.min(SHORT_SNAPSHOT_LOG_BYTES) } else { due };
-        // Repeat the request until the snapshot starts, because openraft silently ignores it while the previous one is being fsynced.
-        if grown >= due
-            && inner.non_hosting.is_none()
-            && !(inner.growth.requested && is_injected(Bug::SnapshotRequestedOnce))
-            && inner.snapshot_in_progress.is_none()
-            && inner.fits_snapshot(room)
-        {
-            inner.growth.requested = true;
-            self.shared.consensus.trigger_snapshot();
-        }
+        self.schedule_snapshot(inner, false);
         let mut probe = self.shared.consensus.probe.lock().expect("not poisoned");
         probe.applied = inner.keyspace.index();
         probe.digest = (inner.keyspace.index(), inner.keyspace.digest());

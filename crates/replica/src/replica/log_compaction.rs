@@ -18,6 +18,7 @@ use crate::codec::unsupported_version::other_version;
 use crate::disk_space::DiskSpace;
 use crate::identity::Identity;
 use crate::raft::consensus::RaftView;
+use crate::raft::log_storage::read_records;
 use crate::snapshot::load::{finish, load_error};
 use crate::snapshot::{READ_BYTES, Snapshot, SnapshotFile, Writer};
 use crate::types::{SnapshotMeta, log_id, term_of};
@@ -55,6 +56,8 @@ pub(super) struct LogGrowth {
     marks: VecDeque<(u64, u64)>,
     /// A snapshot was requested and has not started. Only an injected bug reads this.
     pub(super) requested: bool,
+    /// The other voters are being asked whether a snapshot may start.
+    pub(super) asks_for_turn: bool,
     /// The last index that a snapshot covers.
     pub(super) covered: u64,
     /// Keep none of the log that the next snapshot covers.
@@ -342,22 +345,20 @@ impl Replica {
             return Err(io::Error::other("the log cannot be made durable"));
         }
         let (log, shard) = (self.shared.consensus.log.clone(), self.shared.consensus.shard());
+        // Index 0 precedes the first entry.
+        let known = if index == 0 { Some(0) } else { log.term_of(shard, index) };
+        if known != Some(term) {
+            return Ok(None);
+        }
+        let entries = match read_records(&log, shard, index + 1..applied + 1, READ_BYTES).await {
+            // Purged a moment ago.
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+            entries => entries?,
+        };
         on_executor(&*executor, move || {
-            // Index 0 precedes the first entry.
-            let known = if index == 0 { Some(0) } else { log.term_of(shard, index) };
-            if known != Some(term) {
-                return Ok(None);
-            }
-            match log.read(shard, index + 1..applied + 1, READ_BYTES) {
-                Ok(entries) => {
-                    let mut out = Vec::new();
-                    entries.iter().for_each(|entry| log_archive::append_entry(&mut out, entry));
-                    Ok(Some(out))
-                }
-                // Purged a moment ago.
-                Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
-                Err(e) => Err(e),
-            }
+            let mut out = Vec::new();
+            entries.iter().for_each(|entry| log_archive::append_entry(&mut out, entry));
+            Ok(Some(out))
         })
         .await
     }

@@ -3,12 +3,14 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
+use quorate_keyspace::batch::only_element;
 use quorate_keyspace::command::{Props, has_props};
 use quorate_keyspace::{
-    BlockedId, Keyspace, NO_MEMORY_FOR_REPLY, ParallelRead, RUN_MAX, Random, ReadOutcome, RecordedReply,
-    Workers,
+    BlockedId, Host, Keyspace, NO_MEMORY_FOR_REPLY, ParallelRead, RUN_MAX, Random, ReadOutcome,
+    RecordedReply, Reply, Workers,
 };
 
+use super::apply::script_log;
 use super::parallel::Attempt;
 use super::{Inner, Milestone};
 use crate::client::Client;
@@ -20,7 +22,7 @@ use crate::write::parked::{ParkedItem, ParkedPipeline};
 /// The limit on bytes of read replies per event loop iteration, so that writes and blocked clients are not starved.
 const READ_BYTES_PER_ITERATION: usize = 4 << 20;
 /// The keys of this many reads are prefetched together before the reads execute.
-const WARM_READS: usize = 16;
+pub(super) const WARM_READS: usize = 16;
 
 /// How far the execution of a batch of reads got.
 enum Executed {
@@ -83,7 +85,39 @@ fn accept(client: &dyn Client) -> usize {
     length.unwrap_or(0)
 }
 
+/// Passes the replies of a script or a transaction to a client, and counts their bytes.
+struct ToClient<'a>(&'a dyn Client, usize);
+
+impl Host for ToClient<'_> {
+    fn reply(&mut self, _: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
+        self.0.write(&mut |reply| {
+            let before = reply.encoded_len();
+            run(reply);
+            self.1 += reply.encoded_len().saturating_sub(before);
+        });
+    }
+}
+
 impl Inner {
+    /// Executes a script or a transaction, and returns the length of its reply. Returns `None`, without a reply, if it needs the log.
+    pub(super) fn execute_element(
+        &mut self,
+        client: &dyn Client,
+        payload: &[u8],
+        now_ms: u64,
+    ) -> Option<usize> {
+        let (keyspace, mut host) = (&self.keyspace, ToClient(client, 0));
+        let seed = Random::for_command(now_ms, self.stats.reads, keyspace.index());
+        let Some(lines) = keyspace.read_element(&only_element(payload), now_ms, seed, &mut host) else {
+            client.discard_reply();
+            return None;
+        };
+        lines.iter().for_each(script_log::report);
+        client.done(keyspace.index());
+        self.stats.reads += 1;
+        Some(host.1)
+    }
+
     /// Executes the reads that are ready, up to the iteration's byte limit. Returns true if more are ready.
     pub(super) fn execute_reads(&mut self) -> bool {
         // An entry with evictions is in flight. Let it go first.
@@ -185,6 +219,18 @@ impl Inner {
             let recorded = ahead.pop_front().flatten();
             match item {
                 Read::Local(_, f) => f(&self.keyspace, index),
+                Read::Element(client, payload) => match self.execute_element(&*client, &payload, now_ms) {
+                    Some(length) => {
+                        *bytes_left = bytes_left.saturating_sub(length);
+                        if *bytes_left == 0 && !chunk.items.is_empty() {
+                            return Executed::LimitReached;
+                        }
+                    }
+                    None => {
+                        chunk.items.push_front(Read::Element(client, payload));
+                        self.reroute_reads(chunk);
+                    }
+                },
                 Read::Elsewhere(count, f) => {
                     self.stats.reads += count;
                     f(now_ms);
@@ -316,7 +362,7 @@ impl Inner {
         let index = self.keyspace.index();
         for item in chunk.items {
             match item {
-                Read::Command(client) => {
+                Read::Command(client) | Read::Element(client, _) => {
                     self.stats.not_applied += 1;
                     client.write_reply(index, &mut |reply| reply.error(&Failure::NoQuorum.error()));
                 }

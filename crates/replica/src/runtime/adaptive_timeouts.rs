@@ -73,7 +73,7 @@ impl RaftClock {
     }
 
     /// The current time for openraft.
-    fn now(&self) -> Instant {
+    pub(crate) fn now(&self) -> Instant {
         if self.is_real.load(Ordering::Acquire) {
             return Instant::now();
         }
@@ -131,6 +131,9 @@ impl RaftClock {
     /// Converts a real lease duration to openraft's time, such that it never lasts longer. Also returns the current change count.
     pub(crate) fn lease(&self, time: Duration) -> (Duration, u64) {
         let changes = self.changes();
+        if changes == 0 {
+            return (time, changes);
+        }
         let state = self.state.lock().expect("not poisoned");
         let slowest = if Instant::now() < state.until { state.recent_max } else { state.slowdown };
         (scale(time, REAL, slowest), changes)

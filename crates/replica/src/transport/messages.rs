@@ -116,6 +116,18 @@ pub(crate) enum Request {
     Monitor(String),
     /// Requests the digest of the contents for a comparison. Only for binaries that support cluster version 8.
     ContentsAt(LogPoint),
+    /// Only for binaries that support cluster version 8.
+    SnapshotPhase,
+}
+
+/// How far a replica is with its next snapshot.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum SnapshotPhase {
+    #[default]
+    Idle,
+    /// It is due, and waits for those of other voters.
+    Waiting,
+    Writing,
 }
 
 /// An applied entry. The running digest distinguishes it from an entry of another history with the same index.
@@ -243,6 +255,7 @@ pub(crate) enum Response {
         /// The state is an unconfirmed copy of another replica's.
         is_copy: bool,
     },
+    SnapshotPhase(SnapshotPhase),
 }
 
 /// The leader's response to a read index request.

@@ -19,6 +19,7 @@ pub(crate) fn put(out: &mut Vec<u8>, db: usize, args: &[&[u8]]) {
 }
 
 /// Decodes the command at the start of `bytes`, which [`put`] encoded. Returns its database, its arguments and the remaining bytes.
+#[inline]
 pub(crate) fn take(bytes: &[u8]) -> (usize, Args<'_>, &[u8]) {
     let mut rest = bytes;
     let db = take_len(&mut rest);
@@ -31,6 +32,15 @@ pub(crate) fn take(bytes: &[u8]) -> (usize, Args<'_>, &[u8]) {
         rest = after;
     }
     (db, args, rest)
+}
+
+/// The database and the arguments of each encoded command.
+pub(crate) fn iter(mut lines: &[u8]) -> impl Iterator<Item = (usize, Args<'_>)> {
+    std::iter::from_fn(move || {
+        let (db, args, rest) = (!lines.is_empty()).then(|| take(lines))?;
+        lines = rest;
+        Some((db, args))
+    })
 }
 
 /// Whether `bytes` starts with a whole command that has a name. [`take`] panics otherwise.
@@ -86,14 +96,7 @@ impl CommandBuffer {
 
     /// Iterates over all commands. None may have been taken.
     pub fn iter(&self) -> impl Iterator<Item = (usize, Args<'_>)> {
-        self.buffers.iter().flat_map(|buffer| {
-            let mut rest = &buffer[..];
-            std::iter::from_fn(move || {
-                let (db, args, behind) = (!rest.is_empty()).then(|| take(rest))?;
-                rest = behind;
-                Some((db, args))
-            })
-        })
+        self.buffers.iter().flat_map(|buffer| iter(buffer))
     }
 
     /// Removes and returns the oldest command.
@@ -188,6 +191,7 @@ fn put_len(out: &mut Vec<u8>, n: usize) {
     out.extend_from_slice(&u32::try_from(n).expect("lengths of commands are bounded").to_le_bytes());
 }
 
+#[inline]
 fn take_len(bytes: &mut &[u8]) -> usize {
     let (head, rest) = bytes.split_first_chunk::<4>().expect("whole commands only");
     *bytes = rest;

@@ -2,13 +2,13 @@
 
 use quorate_keyspace::batch::BatchBuilder;
 
-use super::command_buffer;
+use super::command_buffer::{self, Args};
 
-/// Writes, and the reads that are pipelined behind them (R1).
+/// Writes and reads in program order (R1).
 #[derive(Default)]
 pub struct EncodedCommands {
     pub(super) writes: BatchBuilder,
-    pub(super) reads: Vec<u8>,
+    pub(crate) reads: Vec<u8>,
     /// For each command, whether it is a write.
     pub(super) is_write: Vec<bool>,
 }
@@ -25,6 +25,16 @@ impl EncodedCommands {
     pub fn read(&mut self, db: usize, args: &[&[u8]]) {
         command_buffer::put(&mut self.reads, db, args);
         self.is_write.push(false);
+    }
+
+    /// The arguments of each read.
+    pub fn reads(&self) -> impl Iterator<Item = Args<'_>> {
+        command_buffer::iter(&self.reads).map(|(_, args)| args)
+    }
+
+    /// The database and the first key of each read.
+    pub fn read_keys(&self) -> impl Iterator<Item = (usize, &[u8])> {
+        command_buffer::first_keys(&self.reads)
     }
 
     /// Removes all commands, and keeps the buffers.

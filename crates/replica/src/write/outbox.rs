@@ -31,6 +31,8 @@ pub(crate) const IN_FLIGHT_MAX: usize = 4;
 const FOLLOW_BYTES_MIN: usize = 128 << 10;
 /// The overhead charged per item, in addition to its bytes.
 const ITEM_BYTES: usize = 64;
+/// A new batch has room for as many items as the last one had, up to this many.
+const RESERVED_ITEMS_MAX: usize = 1024;
 /// A batch is closed when it reaches this size.
 const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The maximum entry size: the log's limit, minus space for the header. A larger command is refused.
@@ -127,6 +129,14 @@ impl Transaction {
         let mut entry = BatchBuilder::new();
         let locals = self.put(&mut entry, user, CopyPacer::steps()).await;
         (entry.finish_alone(), locals)
+    }
+
+    /// The same for a small transaction that has only replicated commands.
+    #[must_use]
+    pub fn into_small_payload(self, user: u64) -> Vec<u8> {
+        let mut entry = BatchBuilder::new();
+        self.put(&mut entry, user, CopyPacer::at_once()).now_or_never().expect("nothing waits");
+        entry.finish_alone()
     }
 
     /// Encodes the transaction into a batch. Returns the commands that only the gateway node executes.
@@ -433,6 +443,15 @@ impl Outbox {
         self.last == Some(client)
     }
 
+    /// Whether the last item of the open batch belongs to this client.
+    pub(crate) fn ends_with(&self, client: u64) -> bool {
+        self.open.items.back().is_some_and(|item| match item {
+            Item::Write(last, _) | Item::Read(last) => last.id() == client,
+            Item::Local(last, _) => *last == client,
+            Item::Blocked => false,
+        })
+    }
+
     /// Records that the element at offset `at` belongs to this client, and ties it to the client's previous command.
     fn note_client(&mut self, client: u64, at: usize) {
         if self.continues(client) {
@@ -675,6 +694,8 @@ impl Outbox {
         self.last = None;
         let capacity = self.open.entry.len().min(BATCH_BYTES_MAX);
         let batch = std::mem::replace(&mut self.open, Batch::new(capacity));
+        self.open.items.reserve(batch.items.len().min(RESERVED_ITEMS_MAX));
+        self.open.reads.reserve(batch.reads.len().min(RESERVED_ITEMS_MAX * ITEM_BYTES));
         self.closed.push_back(batch);
     }
 

@@ -9,11 +9,12 @@
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
+use std::task::Poll;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -31,7 +32,6 @@ const IDLE_CHECKS: u32 = 100;
 #[derive(Default)]
 pub(crate) struct NodeExecutor {
     work: RefCell<VecDeque<Work>>,
-    work_added: Notify,
     cores: Option<Rc<dyn Cores>>,
 }
 
@@ -40,15 +40,25 @@ impl NodeExecutor {
         Self { cores, ..Self::default() }
     }
 
-    /// Waits for the next work item.
-    pub(crate) async fn next(&self) -> Work {
-        loop {
+    /// Polls `tasks`, which alone can add work, until there is a work item or they have ended.
+    pub(crate) async fn next<T>(&self, tasks: impl Future<Output = T>) -> Result<Work, T> {
+        let mut tasks = pin!(tasks);
+        poll_fn(|cx| {
+            // New work waits for the next poll. Until then the runtime runs the Raft tasks, and wakes the tasks that have yielded. It would
+            // forget those if `block_on` returned now.
             let work = self.work.borrow_mut().pop_front();
-            match work {
-                Some(work) => return work,
-                None => self.work_added.notified().await,
+            if work.is_none()
+                && let Poll::Ready(ended) = tasks.as_mut().poll(cx)
+            {
+                return Poll::Ready(Err(ended));
             }
-        }
+            // While the runtime counts as woken, the tasks that the work wakes cost no system call.
+            if work.is_some() || !self.work.borrow().is_empty() {
+                cx.waker().wake_by_ref();
+            }
+            work.map_or(Poll::Pending, |work| Poll::Ready(Ok(work)))
+        })
+        .await
     }
 }
 
@@ -59,7 +69,6 @@ impl Executor for NodeExecutor {
             work();
             let _ = done.send(());
         }));
-        self.work_added.notify_one();
         Box::pin(async move { wait.await.expect("the executor runs all queued work") })
     }
 
@@ -214,16 +223,32 @@ mod tests {
     }
 
     #[test]
+    fn a_task_that_yields_while_work_is_added_resumes() {
+        let runtime = Builder::new_current_thread().enable_all().build().unwrap();
+        let (executor, local) = (Rc::new(NodeExecutor::default()), tokio::task::LocalSet::new());
+        let mine = executor.clone();
+        let mut yields = local.spawn_local(async move {
+            for _ in 0..3 {
+                tokio::task::yield_now().await;
+                drop(mine.run(Box::new(|| ())));
+            }
+        });
+        let mut next = async || {
+            quorate_env::timeout(Duration::from_secs(30), executor.next(local.run_until(&mut yields))).await
+        };
+        while let Ok(work) = runtime.block_on(next()).expect("the task is woken") {
+            work();
+        }
+    }
+
+    #[test]
     fn work_runs_outside_the_task_and_the_caller_resumes() {
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();
         let executor = NodeExecutor::default();
         let result = runtime.block_on(async {
-            let asks = quorate_replica::on_executor(&executor, || 6 * 7);
-            let executes = async {
-                let work = executor.next().await;
-                work();
-            };
-            tokio::join!(asks, executes).0
+            let mut asks = pin!(quorate_replica::on_executor(&executor, || 6 * 7));
+            executor.next(&mut asks).await.unwrap()();
+            executor.next(&mut asks).await.err().unwrap()
         });
         assert_eq!(result, 42);
     }

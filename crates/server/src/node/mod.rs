@@ -75,14 +75,7 @@ pub(crate) fn run(args: NodeArgs, log_file: Option<LogFile>) -> anyhow::Result<(
     }
     let mut node = local.spawn_local(serve_node(env, args, tls, executor.clone(), cores));
     loop {
-        let next = local.run_until(async {
-            tokio::select! {
-                biased;
-                work = executor.next() => Ok(work),
-                ended = &mut node => Err(ended),
-            }
-        });
-        match runtime.block_on(next) {
+        match runtime.block_on(executor.next(local.run_until(&mut node))) {
             Ok(work) => watchdog.run_guarded(work),
             Err(ended) => return ended.context("the node failed")?,
         }

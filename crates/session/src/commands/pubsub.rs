@@ -13,6 +13,7 @@ use super::table::Task;
 use super::{CommandResult, Cx};
 use crate::connection::Connection;
 use crate::connection::output::OUTPUT_SOFT_BYTES;
+use crate::node::Node;
 use crate::pubsub::channels::{Channels, STEP, STEP_BYTES, SubscriptionKind};
 
 /// The kind of subscription of a command that replies with pushes, and whether it subscribes (true) or unsubscribes.
@@ -217,16 +218,21 @@ async fn pause(connection: &Connection) {
 
 /// PUBLISH bypasses the log, but is delivered after the connection's earlier writes. Replies with the number of receivers.
 pub(super) fn publish(cx: &Cx<'_>, sharded: bool, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
+    reply.count(publish_after(cx.node, cx.node.written_by(cx.connection), sharded, args));
+    Ok(())
+}
+
+/// Publishes a message that follows these log indexes, and returns the number of receivers.
+pub(crate) fn publish_after(node: &Node, after: Vec<u64>, sharded: bool, args: &[&[u8]]) -> usize {
     let (channel, message) = (args[1], args[2]);
-    let receivers = cx.node.channels.deliver(channel, message, sharded);
-    cx.node.replica.publish(&Publication {
-        after: cx.node.written_by(cx.connection),
+    let receivers = node.channels.deliver(channel, message, sharded);
+    node.replica.publish(&Publication {
+        after,
         sharded,
         channel: Bytes::copy_from_slice(channel),
         message: Bytes::copy_from_slice(message),
     });
-    reply.count(receivers + cx.node.channels.receivers_elsewhere(channel, sharded));
-    Ok(())
+    receivers + node.channels.receivers_elsewhere(channel, sharded)
 }
 
 pub(super) fn list(

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 /// The maximum number of commands in flight.
 const PENDING_MAX: usize = 16 << 10;
-/// A read is submitted only while fewer commands than this are in flight, because the size of its reply is unknown and may be large.
+/// A read whose reply may be large is submitted only while fewer commands than this are in flight.
 pub(crate) const READS_PENDING_MAX: usize = 64;
 /// The pipelining window is sized so that the replies in flight total about this much.
 const WINDOW_BYTES: usize = 16 << 20;
@@ -38,6 +38,12 @@ pub(crate) struct InFlight {
     /// See [`Self::compound_window`].
     compound_window: Cell<usize>,
     has_filled_window: Cell<bool>,
+    /// The estimated replies of the reads beyond [`READS_PENDING_MAX`].
+    expected_bytes: Cell<usize>,
+    /// A PUBLISH waits behind the writes.
+    pub(crate) has_messages: Cell<bool>,
+    /// A write may publish, or change who receives a message.
+    pub(crate) has_events: Cell<bool>,
 }
 
 impl InFlight {
@@ -53,6 +59,11 @@ impl InFlight {
         self.len() == 0
     }
 
+    /// Whether commands are in flight on the write path.
+    pub(crate) fn has_writes(&self) -> bool {
+        !self.is_empty() && self.lane.get() == Lane::Writes
+    }
+
     pub(crate) fn bytes(&self) -> usize {
         self.bytes.get()
     }
@@ -63,6 +74,14 @@ impl InFlight {
 
     pub(crate) fn add_bytes(&self, bytes: usize) {
         self.bytes.set(self.bytes() + bytes);
+    }
+
+    /// Adds and starts a run of the fast path.
+    pub(crate) fn add_run(&self, lane: Lane, count: usize, bytes: usize) {
+        self.route(lane, 0);
+        self.begin(count);
+        self.add(count);
+        self.add_bytes(bytes);
     }
 
     /// Removes commands that were added but not started.
@@ -105,6 +124,13 @@ impl InFlight {
         self.remove(1);
         if self.is_empty() {
             self.bytes.set(0);
+            self.expected_bytes.set(0);
+            self.has_messages.set(false);
+            self.has_events.set(false);
+            if self.has_filled_window.take() {
+                let fitting = WINDOW_BYTES / self.largest_reply.get().max(1);
+                self.compound_window.update(|size| fitting.clamp(1, PENDING_MAX.min(2 * size)));
+            }
         }
     }
 
@@ -123,14 +149,18 @@ impl InFlight {
     /// A [compound](super::replies::is_compound) command is submitted only while fewer commands than this are in flight. It starts as the limit for reads.
     /// Each time a pipeline has filled it, the size of those replies sets it anew. It at most doubles.
     pub(crate) fn compound_window(&self) -> usize {
-        if self.has_filled_window.get() && self.is_empty() {
-            self.has_filled_window.set(false);
-            self.compound_window.set(
-                (WINDOW_BYTES / self.largest_reply.get().max(1))
-                    .clamp(1, PENDING_MAX.min(2 * self.compound_window.get())),
-            );
-        }
         self.compound_window.get()
+    }
+
+    /// Admits a read with a reply of about this many bytes, behind `count` commands that are not added yet. That window limits the harm of
+    /// a wrong estimate.
+    pub(crate) fn expect_reply(&self, count: usize, bytes: usize) -> bool {
+        let expected = self.expected_bytes.get().saturating_add(bytes);
+        let fits = self.len() + count < self.compound_window() && expected <= WINDOW_BYTES;
+        if fits {
+            self.expected_bytes.set(expected);
+        }
+        fits
     }
 
     /// Notes and returns whether the commands in flight fill that window.

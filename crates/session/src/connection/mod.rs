@@ -363,6 +363,12 @@ impl Client for Connection {
         self.output.accept_reply()
     }
 
+    fn discard_reply(&self) {
+        self.output.discard_reply();
+        self.output.charge(self.output.bytes());
+        self.postpone();
+    }
+
     fn postpone(&self) {
         self.output.reply_start.set(None);
         let mut out = self.output.buffer.borrow_mut();

@@ -142,7 +142,9 @@ impl Output {
         self.has_buffered_reply.set(false);
         let mut deferred = self.deferred.borrow_mut();
         let has_any = !deferred.is_empty();
-        out.append(&mut deferred);
+        if has_any {
+            out.append(&mut deferred);
+        }
         has_any
     }
 

@@ -150,13 +150,25 @@ impl Connection {
     /// Like [`Self::reply`], for a [quick](is_quick) read. Returns false, without a reply, if that is not short.
     pub(crate) fn try_short_reply(&self, read: &mut dyn FnMut(&mut Reply<'_>)) -> bool {
         self.stats.restart_timer();
+        self.try_read(|reply| {
+            read(reply);
+            true
+        })
+    }
+
+    /// The same for a read that is being timed already, and that returns whether it has replied.
+    #[inline]
+    pub(crate) fn try_read(&self, mut read: impl FnMut(&mut Reply<'_>) -> bool) -> bool {
         let mut out = self.output.buffer.borrow_mut();
-        let (start, mut is_short) = (out.len(), true);
-        self.produce(&mut out, false, &mut |reply| is_short = reply.try_short(|reply| read(reply)));
-        if is_short {
+        let (start, mut is_done) = (out.len(), true);
+        self.produce(&mut out, false, &mut |reply| {
+            let is_short = reply.try_short(|reply| is_done = read(reply));
+            is_done &= is_short;
+        });
+        if is_done {
             self.complete_reply(&mut out, start);
         }
-        is_short
+        is_done
     }
 }
 

@@ -16,7 +16,7 @@ use quorate_replica::{Args, EncodedCommands};
 use quorate_resp::{Decoder, Split, split_request};
 
 use super::State;
-use crate::connection::replies::is_compound;
+use crate::connection::replies::{is_compound, is_quick};
 use crate::connection::{Lane, READS_PENDING_MAX, ReplyMode};
 use crate::node::routes::Routes;
 
@@ -25,10 +25,10 @@ const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// A run ends when it has this many bytes.
 const RUN_BYTES_MAX: usize = 256 << 10;
 
-/// The kind of a simple command. A run has the kind of its first command.
+/// The kind of a simple command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
-    /// A run of writes also takes the reads behind them.
+    /// A run of writes also takes the reads between them, and a few before them.
     Write,
     Read,
     /// PING needs no read index.
@@ -55,6 +55,8 @@ pub(crate) struct Rules {
     pub(crate) db: usize,
     /// The most commands in flight before a [compound](is_compound) one.
     compound_window: usize,
+    /// The connection is READONLY, so its reads may not need a leader.
+    is_readonly: bool,
     users: Option<Arc<Acl>>,
     renames: Option<Arc<Renames>>,
     routes: Option<Arc<Routes>>,
@@ -95,7 +97,8 @@ pub(crate) struct Run {
     last_name: &'static str,
     has_scripts: bool,
     has_compound: bool,
-    /// The commands, if the kind is [`Kind::Write`].
+    /// The number of [quick](is_quick) reads at its start.
+    quick: usize,
     encoded: EncodedCommands,
 }
 
@@ -105,19 +108,23 @@ pub(crate) struct Window {
     /// The number of commands that the connection has in flight, and the number that it may have.
     pub(crate) pending: usize,
     pub(crate) size: usize,
+    /// Whether those in flight are on the write path.
+    pub(crate) has_writes: bool,
+    /// The most commands in a run without writes.
+    pub(crate) reads: usize,
 }
 
 impl Run {
-    /// Parses the longest run at the start of `input`. It is empty unless its kind is `wanted`.
+    /// Parses the longest run at the start of `input`. `admits_read` decides on each read behind writes beyond [`READS_PENDING_MAX`].
     pub(crate) fn parse(
         &mut self,
         input: &[u8],
         rules: &Rules,
         window: Window,
-        wanted: impl Fn(Kind) -> bool,
+        mut admits_read: impl FnMut(&Self, &Command, &[&[u8]]) -> bool,
     ) {
         (self.kind, self.count, self.bytes, self.needs_input, self.has_scripts) = (None, 0, 0, false, false);
-        self.has_compound = false;
+        (self.has_compound, self.quick) = (false, 0);
         self.encoded.clear();
         let mut args = Args::new();
         while self.bytes < RUN_BYTES_MAX {
@@ -129,13 +136,23 @@ impl Run {
             let Some(command) = command::lookup(args[0]) else { return };
             let Some(kind) = Kind::of(command) else { return };
             let in_flight = window.pending + self.count;
-            let fits = match (self.kind, kind) {
-                (None, _) if !wanted(kind) => false,
+            if !rules.allows(command, &args) {
+                return;
+            }
+            let before = if window.has_writes { Some(Kind::Write) } else { self.kind };
+            let fits = match (before, kind) {
                 (None | Some(Kind::Write), Kind::Write) => in_flight < window.size,
-                (Some(Kind::Write), Kind::Read) => in_flight < window.size.min(READS_PENDING_MAX),
-                (first, _) => first.is_none_or(|first| first == kind),
+                (Some(Kind::Write), Kind::Read) => {
+                    in_flight < window.size
+                        && (in_flight < READS_PENDING_MAX || admits_read(self, command, &args))
+                }
+                // All replies then share one write to the socket, and a follower needs no read index.
+                (Some(Kind::Read), Kind::Write) => {
+                    in_flight < window.size.min(READS_PENDING_MAX) && !rules.is_readonly
+                }
+                (first, _) => first.is_none_or(|first| first == kind) && self.count < window.reads,
             };
-            if !fits || !rules.allows(command, &args) {
+            if !fits {
                 return;
             }
             if is_compound(command) {
@@ -145,11 +162,15 @@ impl Run {
                 self.has_compound = true;
                 self.has_scripts |= command.categories.contains(Categories::SCRIPTING);
             }
-            match (*self.kind.get_or_insert(kind), kind) {
-                (Kind::Write, Kind::Write) => self.encoded.write(rules.user, rules.db, &args),
-                (Kind::Write, _) => self.encoded.read(rules.db, &args),
-                _ => {}
+            match kind {
+                Kind::Write => self.encoded.write(rules.user, rules.db, &args),
+                Kind::Read => {
+                    self.encoded.read(rules.db, &args);
+                    self.quick += usize::from(self.quick == self.count && is_quick(command, &args));
+                }
+                Kind::Ping => {}
             }
+            self.kind = if before == Some(Kind::Write) { before } else { Some(kind) };
             (self.count, self.bytes, self.last_name) = (self.count + 1, self.bytes + length, command.name);
         }
     }
@@ -197,6 +218,7 @@ impl State {
             user: c.auth.user.get(),
             db: c.db.get(),
             compound_window: c.in_flight.compound_window(),
+            is_readonly: c.modes.readonly.get(),
             users: node.access.restrictions(c.auth.user.get()),
             renames: (!node.renamed.is_empty()).then(|| node.renamed.clone()),
             routes: c.modes.redirects.get().then(|| node.current_routes()),
@@ -204,23 +226,43 @@ impl State {
         })
     }
 
-    /// Submits the run of writes at the start of the input, if there is one. Returns its length, and whether more input is needed.
-    pub(crate) fn try_fast_writes(&self, decoder: &mut Decoder, window: usize) -> Option<(usize, bool)> {
+    /// Executes or submits the run at the start of the input, if there is one. Returns its length, and whether more input is needed.
+    pub(crate) fn try_fast_path(&self, decoder: &mut Decoder, window: usize) -> Option<(usize, bool)> {
         let c = &self.connection;
         let input = decoder.unparsed().filter(|input| !input.is_empty())?;
-        if !c.in_flight.is_empty() && c.in_flight.lane.get() != Lane::Writes {
+        let (pending, has_writes) = (c.in_flight.len(), c.in_flight.has_writes());
+        if pending > 0 && !has_writes || self.would_overtake() {
             return None;
         }
         let rules = self.fast_path_rules()?;
-        let window = Window { pending: c.in_flight.len(), size: window };
+        let window = Window { pending, size: window, has_writes, reads: window.min(READS_PENDING_MAX) };
         RUN.with_borrow_mut(|run| {
-            run.parse(input, &rules, window, |kind| kind == Kind::Write);
-            (run.count > 0)
-                .then_some(run)
-                .filter(|run| self.submit_writes(run, input))
-                .map(|run| (run.bytes, run.needs_input))
+            run.parse(input, &rules, window, |run, command, args| {
+                self.admits_read(command, args, run.count, run.bytes)
+            });
+            let is_taken = match run.kind? {
+                Kind::Write => self.submit_writes(run, input),
+                Kind::Read if !rules.is_readonly => {
+                    self.submit_reads(run, input);
+                    true
+                }
+                Kind::Read | Kind::Ping => false,
+            };
+            is_taken.then_some((run.bytes, run.needs_input))
         })
         .inspect(|(bytes, _)| decoder.consume(*bytes))
+    }
+
+    /// Executes the first reads of a run inline if that is possible, and queues the others.
+    fn submit_reads(&self, run: &Run, input: &[u8]) {
+        // A run that has other reads is queued whole, so that its replies share a write.
+        let executed = if run.quick == run.count { self.try_inline_run(&run.encoded, run.count) } else { 0 };
+        if executed < run.count {
+            self.node.replica.read_encoded(&self.client, &run.encoded, executed);
+            self.connection.in_flight.add_run(Lane::Reads, run.count - executed, run.bytes);
+        }
+        self.count_commands(run.count);
+        self.observe(run, input);
     }
 
     /// Submits a run of writes, whose requests start `input`. Returns false if they must be dispatched one by one.
@@ -228,16 +270,18 @@ impl State {
         let (node, c) = (&self.node, &self.connection);
         // A script that may publish needs the subscriber counts in its entry.
         let may_publish = run.has_scripts && node.channels.has_subscribers();
+        let only_reads =
+            |args: &[&[u8]]| command::lookup(args[0]).is_some_and(|command| self.only_reads(command, args));
         if may_publish
+            || run.has_scripts
+                && c.in_flight.is_empty()
+                && requests(&input[..run.bytes]).all(|(args, _)| only_reads(&args))
             || node.refuses_writes().is_some()
             || !node.replica.write_encoded(&self.client, &run.encoded)
         {
             return false;
         }
-        c.in_flight.route(Lane::Writes, 0);
-        c.in_flight.begin(run.count);
-        c.in_flight.add(run.count);
-        c.in_flight.add_bytes(run.bytes);
+        c.in_flight.add_run(Lane::Writes, run.count, run.bytes);
         if run.has_compound {
             c.in_flight.fills_compound_window();
         }
@@ -276,13 +320,16 @@ mod tests {
             user: DEFAULT_USER,
             db: 0,
             compound_window: 10,
+            is_readonly: false,
             users: None,
             renames: Some(renames.into()),
             routes: None,
             placement: None,
         };
         let mut run = Run::default();
-        run.parse(&input, &rules, Window { pending, size: 100 }, |_| true);
+        run.parse(&input, &rules, Window { pending, size: 100, has_writes: false, reads: 100 }, |_, _, _| {
+            false
+        });
         assert_eq!(requests(&input[..run.bytes]).count(), run.count);
         assert_eq!(run.needs_input, run.count == lines.len());
         (run.kind, run.count)
@@ -291,7 +338,8 @@ mod tests {
     #[test]
     fn a_run_keeps_program_order() {
         assert_eq!(run_of(&["SET a 1", "GET a", "incr a"], 0), (Some(Kind::Write), 3));
-        assert_eq!(run_of(&["GET a", "HGET b c", "SET a 1"], 0), (Some(Kind::Read), 2));
+        assert_eq!(run_of(&["GET a", "HGET b c", "PING"], 0), (Some(Kind::Read), 2));
+        assert_eq!(run_of(&["GET a", "SET a 1", "GET a"], 0), (Some(Kind::Write), 3));
         assert_eq!(run_of(&["PING", "PING", "GET a"], 0), (Some(Kind::Ping), 2));
     }
 

@@ -136,6 +136,7 @@ impl State {
         let publishes = self.may_publish(command, args)
             || subscribes && self.node.replica.with_keyspace(|k| k.may_publish(command, args));
         let writes = self.may_change(command, args);
+        let needs_log = writes || !self.only_reads(command, args);
         let bytes = COMMAND_BYTES + args.iter().map(|a| a.len() + ARG_BYTES).sum::<usize>();
         let bytes_max = self.node.config.client_query_buffer_limit().min(QUEUED_BYTES_MAX);
         let Some(queue) = &mut self.queue else { unreachable!("the caller checked that MULTI is open") };
@@ -153,6 +154,8 @@ impl State {
             quorate_resp::encode_command(&mut queue.lines, args);
         }
         queue.writes |= writes;
+        queue.needs_log |= needs_log;
+        queue.administers |= command.flags.contains(Flags::ADMIN);
         queue.shard_set = queue.shard_set.union(self.node.shards.shard_set(command, args));
         if publishes {
             let named = queue.publishes.get_or_insert_default();
@@ -207,7 +210,15 @@ impl State {
                 ShardSet::One(shard) => shard == c.in_flight.shard.get(),
                 ShardSet::Several => false,
             };
-        if !c.in_flight.is_empty() && (c.watched.get() > 0 || c.in_flight.lane.get() == Lane::Reads || !stays)
+        let only_reads =
+            self.queue.as_ref().is_some_and(|queue| !queue.needs_log) && !self.node.shards.is_multi_shard();
+        let lane =
+            if only_reads && !is_large() && !c.in_flight.has_writes() { Lane::Reads } else { Lane::Writes };
+        let has_events = self.queue.as_ref().is_some_and(|queue| {
+            queue.administers || queue.publishes.is_some() || !queue.subscriptions.is_empty()
+        });
+        if !c.in_flight.is_empty() && (c.watched.get() > 0 || c.in_flight.lane.get() != lane || !stays)
+            || has_events && c.in_flight.has_messages.get()
         {
             return Dispatch::WhenIdle;
         }
@@ -245,7 +256,15 @@ impl State {
                 return Dispatch::Done;
             }
         };
+        // The watched keys count towards the size now. If there are any, nothing is in flight.
+        if lane == Lane::Reads && queue.transaction.bytes() < LARGE_BYTES {
+            self.enter(lane, shard);
+            self.replica()
+                .read_element(&self.client, queue.transaction.into_small_payload(c.auth.user.get()));
+            return Dispatch::Done;
+        }
         self.enter(Lane::Writes, shard);
+        c.in_flight.has_events.update(|has| has || has_events);
         if queue.tracks {
             // CLIENT CACHING and CLIENT TRACKING in the transaction may cover only some steps. Tracking extra keys is harmless.
             c.in_flight.track_command();

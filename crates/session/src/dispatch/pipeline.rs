@@ -104,6 +104,10 @@ impl State {
         true
     }
 
+    pub(super) fn has_gathered_writes(&self) -> bool {
+        self.pipeline.borrow().writes
+    }
+
     /// Adds a local reply, to be written after those of the commands gathered so far.
     pub(super) fn gather_reply(&self, answer: LocalReply) {
         self.pipeline.borrow_mut().items.push(Item::Local(answer));

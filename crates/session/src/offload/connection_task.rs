@@ -70,7 +70,20 @@ impl ConnectionTask {
         let Buffers { input, run, rules, window, .. } = buffers;
         loop {
             let Some(unparsed) = input.unparsed() else { return Ok(false) };
-            run.parse(unparsed, rules, Window { pending: 0, size: *window }, |_| true);
+            // Only the session can admit more reads behind writes.
+            let mut is_long = false;
+            run.parse(
+                unparsed,
+                rules,
+                Window { pending: 0, size: *window, has_writes: false, reads: usize::MAX },
+                |_, _, _| {
+                    is_long = true;
+                    false
+                },
+            );
+            if is_long {
+                return Ok(false);
+            }
             if run.count > 0 || !run.needs_input {
                 return Ok(run.count > 0);
             }

@@ -104,6 +104,8 @@ pub(crate) struct Channels {
     /// How many [`ExpectedSubscriber`]s exist.
     expected: Cell<usize>,
     interest: Rc<Cell<Interest>>,
+    /// The size of the messages that wait behind the writes of their connections.
+    pub(crate) waiting_bytes: Cell<usize>,
     /// The memory quota that subscriptions are charged to.
     pub(crate) quota: Rc<Quota>,
     orphaned: RefCell<VecDeque<Orphaned>>,
@@ -144,6 +146,7 @@ impl Channels {
             pattern_bytes: Cell::new(0),
             names: Cell::new(0),
             expected: Cell::new(0),
+            waiting_bytes: Cell::new(0),
             interest: Rc::default(),
             quota,
             orphaned: RefCell::default(),

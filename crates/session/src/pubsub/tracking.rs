@@ -150,6 +150,11 @@ impl Tracking {
         }
     }
 
+    /// Whether any client of this node has tracking on.
+    pub(crate) fn is_in_use(&self) -> bool {
+        self.interest.get().keys
+    }
+
     /// CLIENT TRACKING ON.
     ///
     /// # Errors

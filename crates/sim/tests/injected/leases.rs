@@ -144,9 +144,54 @@ pub(crate) fn suspended_leader(seed: u64) -> Vec<Violation> {
     lab.check_history(&[1, 2, 3])
 }
 
+/// A slow command ends sooner on a follower, which then acknowledges writes that the leader has yet to apply.
+fn leader_applies_last(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, Settings::default());
+    let [leader, follower, _] = lab.roles()[..] else { unreachable!("three nodes") };
+    let (reader, writer, sleeper) = (lab.connect(leader), lab.connect(follower), lab.connect(leader));
+    lab.write(reader, "r");
+    let machine = lab.c.machine(leader);
+    lab.c.world().set_drift(machine, -30_000);
+    lab.sleep(sleeper, SECOND);
+    lab.run_for(50 * MS);
+    lab.write(writer, "r");
+    lab.run_for(MS);
+    lab.call(reader, Operation::Get, "r");
+    lab.check_history(&[1, 2, 3])
+}
+
+/// A leader transfers its leadership, and does not learn that its successor was elected before its lease has ended.
+fn transfer_goes_unnoticed(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, Settings::default());
+    let [leader, next, third] = lab.roles()[..] else { unreachable!("three nodes") };
+    let (reader, writer, operator) = (lab.connect(leader), lab.connect(next), lab.connect(leader));
+    lab.write(reader, "r");
+    [next, third].into_iter().for_each(|other| lab.delay(other, leader, 30 * MS));
+    let term = lab.c.view(leader).map_or(0, |view| view.term);
+    lab.ask_to_hand_over(operator, next);
+    for _ in 0..2000 {
+        if lab.c.view(next).is_some_and(|view| view.term > term) {
+            break;
+        }
+        lab.run_for(MS);
+    }
+    lab.isolate(leader);
+    lab.write(writer, "r");
+    lab.run_for(MS);
+    lab.send(reader, Operation::Get, "r");
+    lab.run_for(50 * MS);
+    lab.no_delays();
+    lab.heal();
+    lab.run_for(2 * SECOND);
+    lab.check_history(&[1, 2, 3])
+}
+
 /// The bug that each scenario is for.
 pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::ReadAfterLease, cut_off_leader, 1),
+    (Bug::InlineReadAfterLease, cut_off_leader, 1),
+    (Bug::InlineReadBeforeApply, leader_applies_last, 2),
+    (Bug::InlineReadDuringTransfer, transfer_goes_unnoticed, 2),
     (Bug::NoLeaseMargin, lost_voter_with_drift, 3),
     (Bug::StaleResponseExtendsLease, suspended_leader, 8),
     (Bug::VoteAfterRestart, lost_voter_restarts, 16),

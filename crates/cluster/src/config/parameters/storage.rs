@@ -7,6 +7,10 @@ pub(super) const STORAGE: &[Parameter] = &[
     node("dir", Kind::Text, "./quorate-data").at_start().doc(
         "Specifies the node's data directory. `--data-dir` also sets it.",
     ),
+    node("log-direct-io", Kind::Bool, "yes").at_start().doc(
+        "Writes the write-ahead log with direct I/O under `appendfsync always`, which takes less CPU time. With `no`, or if the file \
+         system refuses direct I/O, the node writes through the page cache. Durability is the same.",
+    ),
     node("segment-size", bytes(MB, 4 * GB), "64mb").at_start().doc(
         "Sets the size of a write-ahead log segment, which is preallocated. A larger entry gets a segment of its own.",
     ),

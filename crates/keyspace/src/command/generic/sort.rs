@@ -245,7 +245,7 @@ pub(crate) fn sort_any(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
 /// `SORT_RO key ...`: SORT without STORE.
 pub(crate) fn sort_ro(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let mut options = Options::parse(&ctx.args[2..], false, ctx.may_read_all_keys())?;
-    let view = View { get: &|key| ctx.get(key), rules: ctx.rules(), in_script: ctx.keyspace.scripts.running };
+    let view = View { get: &|key| ctx.get(key), rules: ctx.rules(), in_script: ctx.is_in_script() };
     let elements = sorted(&view, ctx.arg(1), &mut options)?;
     reply_sorted(&view, &elements, &options, reply);
     Ok(())

@@ -35,6 +35,8 @@ pub struct ReadCtx<'a> {
     now_ms: u64,
     /// The read is for a client of this node, outside of any log entry, so the reply may include node-local data.
     is_node_local: bool,
+    /// A script outside the log has called the command.
+    is_in_script: bool,
     /// The latest expiry time up to `now_ms` that the reply depends on and that the log time has not reached; 0 if none.
     needs_ms: Cell<u64>,
     first_key_hash: Cell<Option<u64>>,
@@ -233,6 +235,7 @@ impl<'a> ReadCtx<'a> {
             seed,
             now_ms,
             is_node_local: false,
+            is_in_script: false,
             needs_ms,
             first_key_hash,
             lookups,
@@ -254,6 +257,16 @@ impl<'a> ReadCtx<'a> {
     #[inline]
     pub(crate) fn node_local(self) -> Self {
         Self { is_node_local: true, ..self }
+    }
+
+    /// Marks the read as one that a script outside the log has called.
+    pub(crate) fn in_script(self) -> Self {
+        Self { is_in_script: true, ..self }
+    }
+
+    /// Whether a script has called the command.
+    pub(crate) fn is_in_script(&self) -> bool {
+        self.is_in_script || self.keyspace.scripts.running
     }
 
     /// Whether the reply may include node-local data. A reply that every replica computes must not.

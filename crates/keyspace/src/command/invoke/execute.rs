@@ -4,12 +4,12 @@ use quorate_data::error::CommandError;
 use quorate_inject::{Bug, is_injected};
 
 use super::{Call, Executed, Source};
-use crate::command::admission::{Refusal, Route, SESSION_ONLY};
+use crate::command::admission::{Refusal, Route, SESSION_ONLY, is_plain};
 use crate::command::invoke::context::ReadCtx;
 use crate::command::invoke::meter::{CallContext, Meter};
 use crate::command::permissions::Denied;
 use crate::command::reply::Reply;
-use crate::command::{self, Categories, Command, Flags};
+use crate::command::{self, Categories, Command, Flags, Nested};
 use crate::state::database::Database;
 use crate::state::keyspace::Keyspace;
 use crate::state::users::DEFAULT_USER;
@@ -191,6 +191,52 @@ impl Keyspace {
         reply: &mut Reply<'_>,
     ) -> Executed {
         self.execute_as_step(db, args, seed, true, reply)
+    }
+
+    /// The command of a write for which no check or hook around [`Self::execute_plain`] has anything to do. One branch covers all features
+    /// that are not in use.
+    #[inline]
+    pub(crate) fn plain_write(&self, user: u64, db: usize, args: &[&[u8]]) -> Option<&'static Command> {
+        let has_feature = self.memory_short
+            | (user != DEFAULT_USER)
+            | !self.meta.users.is_open()
+            | !self.meta.leases.is_empty()
+            | (self.capture_count() > 0)
+            | self.access_set.is_some()
+            | self.observers.regions.is_some()
+            | self.observers.undo.is_some();
+        if has_feature && !is_injected(Bug::PlainApplyIgnoresFeature) || db >= self.databases() {
+            return None;
+        }
+        command::lookup(args[0]).filter(|command| {
+            command.flags.contains(Flags::WRITE)
+                && is_plain(command)
+                && command.subcommands.is_empty()
+                && command.nested == Nested::None
+                && command.level <= self.meta.level
+                && command.accepts_arg_count(args.len())
+        })
+    }
+
+    /// Like [`Self::execute_or_block`], for a [plain write](Self::plain_write).
+    #[inline]
+    pub(crate) fn execute_plain(
+        &mut self,
+        command: &'static Command,
+        db: usize,
+        args: &[&[u8]],
+        seed: u64,
+        reply: &mut Reply<'_>,
+    ) -> Executed {
+        let begun = reply.begin();
+        let executed =
+            self.invoke(command, Call { db, args, seed, source: Source::Entry { may_block: true } }, reply);
+        // The command may have created the first capture.
+        self.flush_captures();
+        if executed.wait.is_none() {
+            reply.end(begun, command, args, CallContext::Client, executed.sleep_ms);
+        }
+        executed
     }
 
     fn execute_as_step(

@@ -140,7 +140,7 @@ impl Keyspace {
 impl ReadCtx<'_> {
     /// Executes a read. If the reply depends on an expiry time that the log has not reached, it writes nothing and returns that time.
     #[inline(always)]
-    pub(super) fn invoke(&self, command: &Command, reply: &mut Reply<'_>) -> Option<u64> {
+    pub(crate) fn invoke(&self, command: &Command, reply: &mut Reply<'_>) -> Option<u64> {
         let mark = reply.mark();
         let result = contain(|| {
             panic_if_injected(self.arg(1));

@@ -165,7 +165,8 @@ impl<'a> Reply<'a> {
     }
 
     /// The length that the buffer would have with unlimited room.
-    pub(crate) fn encoded_len(&self) -> usize {
+    #[must_use]
+    pub fn encoded_len(&self) -> usize {
         self.out.as_ref().map_or(0, |out| out.buf.len()) + self.omitted
     }
 

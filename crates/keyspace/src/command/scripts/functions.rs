@@ -61,7 +61,7 @@ fn compile_error(message: String) -> CommandError {
 }
 
 /// The part of a library that is compiled: everything after the shebang line.
-fn code_of(source: &[u8], sha: Sha) -> Code<'_> {
+pub(super) fn code_of(source: &[u8], sha: Sha) -> Code<'_> {
     let text = &source[source.iter().position(|byte| *byte == b'\n').unwrap_or(source.len())..];
     Code { sha, text, is_library: true }
 }

@@ -3,26 +3,23 @@
 use std::cell::Cell;
 
 use quorate_data::error::CommandError;
+use quorate_data::level::Behaviour;
 use quorate_data::number::parse_i64;
 use quorate_data::random::Random;
-use quorate_inject::{Bug, is_injected};
-use quorate_resp::Protocol;
 use quorate_script::{
-    Code, FLAGS, Invocation, LogBuffer, RunOptions, SOURCE_BYTES_MAX, ScriptError, Sha, SharedState,
-    put_oversized_reply,
+    Code, FLAGS, Invocation, LogBuffer, RunOptions, SOURCE_BYTES_MAX, ScriptError, Sha, SharedState, mlua,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::calls::{Calls, check_read_only};
 use super::script_results;
-use crate::command::admission::{NOT_FROM_SCRIPTS, Route};
 use crate::command::invoke::context::{LookupStats, ReadCtx, WriteCtx};
-use crate::command::invoke::execute::reject;
 use crate::command::invoke::meter::{CallContext, Meter};
 use crate::command::invoke::panic_isolation::INTERNAL_ERROR;
 use crate::command::invoke::{Call, Source};
 use crate::command::reply::{Reply, ReplyKind};
 use crate::command::scripts::shebang;
-use crate::command::{self, Command, Control, Flags, Handler};
+use crate::command::{Command, Control, Flags, Handler};
 use crate::state::key::KnownHash;
 use crate::state::keyspace::Keyspace;
 
@@ -33,7 +30,6 @@ const MORE_KEYS_THAN_ARGS: CommandError =
     CommandError::fixed("ERR Number of keys can't be greater than number of args");
 const NEGATIVE_KEYS: CommandError = CommandError::fixed("ERR Number of keys can't be negative");
 pub(crate) const TOO_LARGE: CommandError = CommandError::fixed("ERR a script has at most 16 MiB");
-const UNKNOWN_COMMAND: CommandError = CommandError::fixed("ERR Unknown Redis command called from script");
 const NOT_BUSY: CommandError = CommandError::fixed("NOTBUSY No scripts in execution right now.");
 
 /// `EVAL script numkeys [key ...] [arg ...]`
@@ -102,8 +98,8 @@ pub(crate) fn keys_and_args<'a>(
 }
 
 /// A script about to run.
-struct Script<'a> {
-    code: Code<'a>,
+pub(super) struct Script<'a> {
+    pub(super) code: Code<'a>,
     declared_flags: ScriptFlags,
 }
 
@@ -136,7 +132,7 @@ impl ScriptFlags {
 }
 
 impl<'a> Script<'a> {
-    fn new(source: &'a [u8], sha: Sha) -> Result<Self, CommandError> {
+    pub(super) fn new(source: &'a [u8], sha: Sha) -> Result<Self, CommandError> {
         if source.len() > SOURCE_BYTES_MAX {
             return Err(TOO_LARGE);
         }
@@ -200,16 +196,7 @@ pub(crate) fn run(
         kind.set(calls.kind);
     };
     let ran = interpreter.run(code, job, run, &mut call, lines.as_mut(), &mut |result| {
-        match result {
-            Ok((value, resp3)) => {
-                let mark = reply.mark();
-                let put = reply
-                    .measured(kind.get(), |reply, _| script_results::to_reply(value, resp3, level, reply));
-                return put.inspect_err(|_| reply.rollback(mark));
-            }
-            Err(error) => reply.error(&failed(&error)),
-        }
-        Ok(())
+        put_result(result, kind.get(), level, failed, reply)
     });
     if let Err(message) = ran {
         reply.error(&not_compiled(message));
@@ -223,6 +210,26 @@ pub(crate) fn run(
     ctx.keyspace.scripts.return_interpreter(interpreter);
     if let Some(mut lines) = lines.filter(|lines| !lines.is_empty()) {
         ctx.keyspace.scripts.lines.append(&mut lines);
+    }
+}
+
+/// Replies with the value that a script has returned, or with its error.
+pub(super) fn put_result(
+    result: Result<(&mlua::Value, bool), ScriptError>,
+    kind: ReplyKind,
+    level: &'static Behaviour,
+    failed: &dyn Fn(&ScriptError) -> CommandError,
+    reply: &mut Reply<'_>,
+) -> mlua::Result<()> {
+    let mark = reply.mark();
+    match result {
+        Ok((value, resp3)) => reply
+            .measured(kind, |reply, _| script_results::to_reply(value, resp3, level, reply))
+            .inspect_err(|_| reply.rollback(mark)),
+        Err(error) => {
+            reply.error(&failed(&error));
+            Ok(())
+        }
     }
 }
 
@@ -244,17 +251,6 @@ pub(crate) fn lacks_shebang(source: &[u8]) -> bool {
 /// Whether a script's shebang declares `no-writes`.
 pub(crate) fn declares_no_writes(source: &[u8]) -> bool {
     shebang::of_script(source, &FLAGS).is_ok_and(|(_, flags)| flags.iter().any(|flag| flag == "no-writes"))
-}
-
-/// The error that a script gets for an unknown command or a wrong arity.
-fn lookup_error(error: &CommandError) -> CommandError {
-    if error.text().starts_with("ERR wrong number of arguments") {
-        CommandError::fixed("ERR Wrong number of args calling Redis command from script")
-    } else if error.text().starts_with("ERR unknown") {
-        UNKNOWN_COMMAND
-    } else {
-        NOT_FROM_SCRIPTS
-    }
 }
 
 /// Executes the commands that a script calls.
@@ -324,94 +320,6 @@ impl<'a> ScriptCalls<'a> {
         RunOptions { seed: self.seed, steps: rules.script_steps_max, memory: rules.script_memory_max }
     }
 
-    /// Executes one command and appends its encoded reply.
-    pub(crate) fn call(&mut self, args: &[&[u8]], shared: &SharedState, out: &mut Vec<u8>) {
-        let protocol = if shared.resp.get() == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
-        let (start, level) = (out.len(), self.keyspace.level());
-        let bytes_max =
-            if level.measures_contents { self.keyspace.settings.script_memory_max } else { usize::MAX };
-        let mut reply = Reply::new(out, protocol).bounded(level).limited(bytes_max).metered(self.meter);
-        if shared.is_acl_check.get() {
-            return self.acl_check_cmd(args, &mut reply);
-        }
-        match self.keyspace.real_name(args) {
-            Ok(None) => self.call_by_real_name(args, &mut reply),
-            Ok(Some(name)) => self.call_by_real_name(&[&[&name[..]], &args[1..]].concat(), &mut reply),
-            Err(_) => reply.reject(None, CallContext::Script, &UNKNOWN_COMMAND),
-        }
-        let bytes = reply.encoded_len() - start;
-        if reply.is_truncated() || bytes > bytes_max {
-            out.truncate(start);
-            put_oversized_reply(out, bytes);
-        }
-        if self.keyspace.write_set.as_ref().is_some_and(|set| set.is_aborted)
-            || self.keyspace.has_view_failed()
-        {
-            shared.abandon();
-        }
-    }
-
-    fn call_by_real_name(&mut self, args: &[&[u8]], reply: &mut Reply<'_>) {
-        let command = match command::resolve_at(self.keyspace.level(), args) {
-            Ok(command) => command,
-            Err(error) => {
-                return reply.reject(command::named(args), CallContext::Script, &lookup_error(&error));
-            }
-        };
-        let admitted = self.keyspace.admit_command(self.keyspace.caller, Route::Script, command, args);
-        if let Err(refusal) = admitted.and_then(|()| Ok(self.check_flags(command, args)?)) {
-            return reject(&refusal, command, args, CallContext::Script, reply);
-        }
-        if self.keyspace.write_set.is_some() && !self.keyspace.admit_speculative_call(command, self.db, args)
-        {
-            // No client sees this error.
-            return reply.error(&INTERNAL_ERROR);
-        }
-        if let Some(meter) = self.meter {
-            meter.called(self.db, command, args);
-        }
-        if !is_injected(Bug::ScriptNotTracked) {
-            self.keyspace.track_read(self.db, command, args, reply);
-        }
-        let (begun, slept) = (reply.begin(), self.sleep_ms);
-        self.execute(command, args, reply);
-        reply.end(begun, command, args, CallContext::Script, self.sleep_ms - slept);
-    }
-
-    /// Rejects an admitted command that this run of the script may not execute.
-    fn check_flags(&self, command: &'static Command, args: &[&[u8]]) -> Outcome {
-        if !(self.can_roll_back || self.read_only || self.denies_writes || self.denies_oom) {
-            return Ok(());
-        }
-        if self.can_roll_back && self.keyspace.must_reroute(command, args) {
-            return Err(CommandError::fixed("ERR a script has looked up a key that is not here, or not now"));
-        }
-        // As in Redis, publishing counts as a write.
-        if self.read_only && (command.is_write() || command.flags.contains(Flags::MAY_REPLICATE)) {
-            return Err(CommandError::fixed("ERR Write commands are not allowed from read-only scripts."));
-        }
-        if self.denies_writes && command.is_write() {
-            return Err(CommandError::NOREPLICAS);
-        }
-        if self.denies_oom && command.flags.contains(Flags::DENYOOM) {
-            return Err(CommandError::OOM);
-        }
-        Ok(())
-    }
-
-    /// Replies to `redis.acl_check_cmd` with 1 or 0.
-    fn acl_check_cmd(&self, args: &[&[u8]], reply: &mut Reply<'_>) {
-        match command::named(args) {
-            Some(command) => {
-                let caller = self.keyspace.caller;
-                let may = command.accepts_arg_count(args.len())
-                    && self.keyspace.check_acl(caller, command, args).is_ok();
-                reply.int(may.into());
-            }
-            None => reply.error(&CommandError::fixed("ERR Invalid command passed to redis.acl_check_cmd()")),
-        }
-    }
-
     fn execute(&mut self, command: &'static Command, args: &[&[u8]], reply: &mut Reply<'_>) {
         self.count += 1;
         // Once a script has written, running out of memory must not stop it halfway.
@@ -442,6 +350,51 @@ impl<'a> ScriptCalls<'a> {
                 .unwrap_or(db);
         }
         self.keyspace.end_step(db, args, seed);
+    }
+}
+
+impl<'a> Calls<'a> for ScriptCalls<'a> {
+    fn caller(&self) -> (&Keyspace, u64) {
+        (self.keyspace, self.keyspace.caller)
+    }
+
+    fn meter(&self) -> Option<&'a dyn Meter> {
+        self.meter
+    }
+
+    fn check_flags(&self, command: &'static Command, args: &[&[u8]]) -> Outcome {
+        if !(self.can_roll_back || self.read_only || self.denies_writes || self.denies_oom) {
+            return Ok(());
+        }
+        if self.can_roll_back && self.keyspace.must_reroute(command, args) {
+            return Err(CommandError::fixed("ERR a script has looked up a key that is not here, or not now"));
+        }
+        if self.read_only {
+            check_read_only(command)?;
+        }
+        if self.denies_writes && command.is_write() {
+            return Err(CommandError::NOREPLICAS);
+        }
+        if self.denies_oom && command.flags.contains(Flags::DENYOOM) {
+            return Err(CommandError::OOM);
+        }
+        Ok(())
+    }
+
+    fn call_admitted(&mut self, command: &'static Command, args: &[&[u8]], reply: &mut Reply<'_>) {
+        if self.keyspace.write_set.is_some() && !self.keyspace.admit_speculative_call(command, self.db, args)
+        {
+            // No client sees this error.
+            return reply.error(&INTERNAL_ERROR);
+        }
+        self.report_call(self.db, command, args, reply);
+        let (begun, slept) = (reply.begin(), self.sleep_ms);
+        self.execute(command, args, reply);
+        reply.end(begun, command, args, CallContext::Script, self.sleep_ms - slept);
+    }
+
+    fn is_abandoned(&self) -> bool {
+        self.keyspace.write_set.as_ref().is_some_and(|set| set.is_aborted) || self.keyspace.has_view_failed()
     }
 }
 

@@ -185,6 +185,11 @@ impl<'a> SetOptions<'a> {
 /// `SET key value [NX | XX | IFEQ value | IFNE value | IFDEQ digest | IFDNE digest] [IFTOKEN token] [JITTER ms] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]`
 pub(crate) fn set(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let key = ctx.arg(1);
+    if let [_, _, value] = ctx.args {
+        store(ctx, key, value, Expiry::Clear);
+        reply.ok();
+        return Ok(());
+    }
     let level = ctx.keyspace.level();
     let options =
         SetOptions::parse(ctx.args.get(3..).unwrap_or_default(), level.supports_set_conditions, level)?;

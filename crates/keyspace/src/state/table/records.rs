@@ -1,5 +1,7 @@
 //! The records of a segment, in fixed-size pages.
 
+use quorate_memory::prefetch;
+
 use super::Record;
 
 /// The records in one page of 2 KiB. All tables use this page size, so the allocator can reuse every page. Growing arrays would fragment
@@ -22,9 +24,11 @@ impl Records {
         self.pages.is_empty()
     }
 
-    /// How many records the page of `slot` holds.
-    pub(super) fn page_len(&self, slot: u16) -> usize {
-        self.pages[usize::from(slot) / PAGE_LEN].len()
+    /// Prefetches the pointer to the page of `slot`.
+    pub(super) fn prefetch_page(&self, slot: u16) {
+        let page = self.pages.as_ptr().wrapping_add(usize::from(slot) / PAGE_LEN);
+        prefetch(page);
+        prefetch(page.wrapping_add(1).wrapping_byte_sub(1));
     }
 
     pub(super) fn get(&self, slot: u16) -> &Record {

@@ -191,7 +191,11 @@ impl Consensus {
         };
         let raft_clock = RaftClock::new(timing.heartbeat, timing.election.1);
         let is_silent = Arc::<AtomicBool>::default();
+        let storage =
+            LogStorage { integrity: identity.integrity().clone(), ..LogStorage::new(log.clone(), shard) };
+        let announced = storage.announced.clone();
         let network = Network {
+            announced: announced.clone(),
             peers: peers.clone(),
             snapshots: snapshots.clone(),
             raft_clock: raft_clock.clone(),
@@ -200,8 +204,6 @@ impl Consensus {
             log: log.clone(),
             shard,
         };
-        let storage =
-            LogStorage { integrity: identity.integrity().clone(), ..LogStorage::new(log.clone(), shard) };
         let alone = storage.is_only_voter.clone();
         // A restarted voter has forgotten its lease promise to the leader, so it waits until any lease has expired (R3).
         let silence = timing.election.1.mul_f64(1.0 + timing.drift);
@@ -224,6 +226,7 @@ impl Consensus {
             raft_clock,
             timing: timing.clone(),
             is_silent,
+            announced,
             heard_ns: Arc::default(),
             region_lease,
         };
@@ -240,6 +243,7 @@ impl Consensus {
             log,
             events,
             probe: probe.clone(),
+            snapshot_phase: Arc::default(),
             witness_metadata: Arc::default(),
             host_state: Arc::default(),
             digests: Arc::default(),
@@ -287,6 +291,7 @@ impl Consensus {
             trust,
             is_only_voter: alone,
             probe,
+            snapshot_phase: this.snapshot_phase.clone(),
             witness_metadata: this.witness_metadata.clone(),
             host_state: this.host_state.clone(),
             digests: this.digests.clone(),

@@ -18,7 +18,7 @@ use quorate_keyspace::{BlockedId, Element, Host, Keyspace, Outcome, Random, Repl
 
 use super::non_hosting::RecordingHost;
 use super::parallel::Attempt;
-use super::replies::execute_read;
+use super::replies::{WARM_READS, execute_read};
 use super::{EntryId, Inner, Milestone, Options};
 use crate::client::Client;
 use crate::codec::unsupported_version::other_version;
@@ -155,9 +155,11 @@ impl<'a> GatewayHost<'a> {
             false => self.parked_by_client.get(&client).copied(),
             true => self.parked_by_client.values().copied().max(),
         };
-        while let Some(item) = batch.items.pop_front() {
+        while let Some(item) =
+            batch.items.pop_front_if(|item| matches!(item, Item::Read(_) | Item::Local(..)))
+        {
             match item {
-                Item::Write(..) | Item::Blocked => return batch.items.push_front(item),
+                Item::Write(..) | Item::Blocked => unreachable!("they stay in the batch"),
                 Item::Local(client, f) if let Some(place) = place_of(client) => {
                     self.parked[place].items.push(ParkedItem::Local(f))
                 }
@@ -170,6 +172,11 @@ impl<'a> GatewayHost<'a> {
                 }
                 Item::Local(_, f) => f(keyspace, self.index),
                 Item::Read(client) => {
+                    if self.reads.is_multiple_of(WARM_READS as u64) {
+                        keyspace.prefetch(
+                            command_buffer::first_keys(&batch.reads[self.reads_done..]).take(WARM_READS),
+                        );
+                    }
                     self.reads += 1;
                     let seed = Random::for_command(self.header.seed, u64::MAX, self.reads);
                     let lines = &batch.reads[self.reads_done..];

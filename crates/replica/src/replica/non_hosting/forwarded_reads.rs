@@ -82,7 +82,7 @@ impl Replica {
         let Some((number, batch)) = inner.reads.start_oldest(inner.keyspace.index()) else { return };
         let callers = batch.items.iter().filter_map(|item| match item {
             Read::Command(client) => Some((client.user(), client.touches())),
-            Read::Local(..) | Read::Elsewhere(..) => None,
+            Read::Element(..) | Read::Local(..) | Read::Elsewhere(..) => None,
         });
         let reads = ForwardedReads {
             lines: Bytes::copy_from_slice(&batch.lines[batch.done..]),

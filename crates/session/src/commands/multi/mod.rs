@@ -35,6 +35,10 @@ pub(crate) struct Queue {
     pub(crate) shard_set: quorate_keyspace::ShardSet,
     /// Whether a command in it may write.
     pub(crate) writes: bool,
+    /// Whether a command in it cannot run on the read path.
+    pub(crate) needs_log: bool,
+    /// Whether a command in it may change the users or the parameters.
+    pub(crate) administers: bool,
     /// If a command may publish: the arguments that may be channel names.
     pub(crate) publishes: Option<Vec<Vec<u8>>>,
     /// The subscriptions that the transaction makes.

@@ -1,0 +1,115 @@
+//! `redis.call`: resolves and admits the commands of a script, whether it runs in the log or outside.
+
+use quorate_data::error::CommandError;
+use quorate_inject::{Bug, is_injected};
+use quorate_resp::Protocol;
+use quorate_script::{SharedState, put_oversized_reply};
+
+use crate::command::admission::{NOT_FROM_SCRIPTS, Route};
+use crate::command::invoke::execute::reject;
+use crate::command::invoke::meter::{CallContext, Meter};
+use crate::command::reply::Reply;
+use crate::command::{self, Command, Flags};
+use crate::state::keyspace::Keyspace;
+
+const UNKNOWN_COMMAND: CommandError = CommandError::fixed("ERR Unknown Redis command called from script");
+
+/// One run of a script, as its commands see it.
+pub(super) trait Calls<'a> {
+    /// The keyspace, and the ID of the user that runs the script.
+    fn caller(&self) -> (&Keyspace, u64);
+
+    /// Observes the calls.
+    fn meter(&self) -> Option<&'a dyn Meter>;
+
+    /// Rejects an admitted command that this run may not execute.
+    fn check_flags(&self, command: &'static Command, args: &[&[u8]]) -> Result<(), CommandError>;
+
+    /// Executes a command that has passed all checks.
+    fn call_admitted(&mut self, command: &'static Command, args: &[&[u8]], reply: &mut Reply<'_>);
+
+    /// Whether the result of this run will be discarded.
+    fn is_abandoned(&self) -> bool;
+
+    /// Executes one command and appends its encoded reply.
+    fn call(&mut self, args: &[&[u8]], shared: &SharedState, out: &mut Vec<u8>) {
+        let protocol = if shared.resp.get() == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
+        let (keyspace, user) = self.caller();
+        let (start, level) = (out.len(), keyspace.level());
+        let bytes_max =
+            if level.measures_contents { keyspace.settings.script_memory_max } else { usize::MAX };
+        let mut reply = Reply::new(out, protocol).bounded(level).limited(bytes_max).metered(self.meter());
+        if shared.is_acl_check.get() {
+            return acl_check_cmd(keyspace, user, args, &mut reply);
+        }
+        match keyspace.real_name(args) {
+            Ok(None) => self.call_by_real_name(args, &mut reply),
+            Ok(Some(name)) => self.call_by_real_name(&[&[&name[..]], &args[1..]].concat(), &mut reply),
+            Err(_) => reply.reject(None, CallContext::Script, &UNKNOWN_COMMAND),
+        }
+        let bytes = reply.encoded_len() - start;
+        if reply.is_truncated() || bytes > bytes_max {
+            out.truncate(start);
+            put_oversized_reply(out, bytes);
+        }
+        if self.is_abandoned() {
+            shared.abandon();
+        }
+    }
+
+    fn call_by_real_name(&mut self, args: &[&[u8]], reply: &mut Reply<'_>) {
+        let (keyspace, user) = self.caller();
+        let command = match command::resolve_at(keyspace.level(), args) {
+            Ok(command) => command,
+            Err(error) => {
+                return reply.reject(command::named(args), CallContext::Script, &lookup_error(&error));
+            }
+        };
+        let admitted = keyspace.admit_command(user, Route::Script, command, args);
+        match admitted.and_then(|()| Ok(self.check_flags(command, args)?)) {
+            Ok(()) => self.call_admitted(command, args, reply),
+            Err(refusal) => reject(&refusal, command, args, CallContext::Script, reply),
+        }
+    }
+
+    /// Reports a command to MONITOR and to client-side caching.
+    fn report_call(&self, db: usize, command: &'static Command, args: &[&[u8]], reply: &Reply<'_>) {
+        if let Some(meter) = self.meter() {
+            meter.called(db, command, args);
+        }
+        if !is_injected(Bug::ScriptNotTracked) {
+            self.caller().0.track_read(db, command, args, reply);
+        }
+    }
+}
+
+/// Rejects a write of a read-only script. As in Redis, publishing counts as a write.
+pub(super) fn check_read_only(command: &Command) -> Result<(), CommandError> {
+    match command.is_write() || command.flags.contains(Flags::MAY_REPLICATE) {
+        true => Err(CommandError::fixed("ERR Write commands are not allowed from read-only scripts.")),
+        false => Ok(()),
+    }
+}
+
+/// Replies to `redis.acl_check_cmd` with 1 or 0.
+fn acl_check_cmd(keyspace: &Keyspace, user: u64, args: &[&[u8]], reply: &mut Reply<'_>) {
+    match command::named(args) {
+        Some(command) => {
+            let may =
+                command.accepts_arg_count(args.len()) && keyspace.check_acl(user, command, args).is_ok();
+            reply.int(may.into());
+        }
+        None => reply.error(&CommandError::fixed("ERR Invalid command passed to redis.acl_check_cmd()")),
+    }
+}
+
+/// The error that a script gets for an unknown command or a wrong arity.
+fn lookup_error(error: &CommandError) -> CommandError {
+    if error.text().starts_with("ERR wrong number of arguments") {
+        CommandError::fixed("ERR Wrong number of args calling Redis command from script")
+    } else if error.text().starts_with("ERR unknown") {
+        UNKNOWN_COMMAND
+    } else {
+        NOT_FROM_SCRIPTS
+    }
+}

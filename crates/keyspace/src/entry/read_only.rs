@@ -1,0 +1,187 @@
+//! Executes transactions and scripts that cannot write outside the log (R4). Whatever this module declines, apply can execute.
+
+use quorate_data::random::Random;
+use quorate_data::value::Value;
+use quorate_inject::{Bug, is_injected};
+use quorate_script::{LogBuffer, LogLine};
+
+use super::apply::Host;
+use super::batch::{Element, Step, Watch};
+use crate::command::admission::{Route, is_plain};
+use crate::command::invoke::meter::CallContext;
+use crate::command::invoke::panic_isolation::contain;
+use crate::command::reply::{CommandStart, Reply};
+use crate::command::scripts::read_only::Reader;
+use crate::command::{self, Command, Control, Flags, Handler, Props};
+use crate::state::keyspace::{Keyspace, is_past};
+use crate::state::retention::measure::estimate;
+use crate::state::table::GROUP;
+
+/// Whether a command other than a script only reads, and does so in the same way inside and outside the log.
+fn is_plain_read(command: &Command) -> bool {
+    is_plain(command)
+        && !command.has(Props::CHECKS_TOKEN)
+        && command.control != Control::Select
+        && matches!(command.handler, Handler::Read(_) | Handler::Connection(_))
+}
+
+impl Keyspace {
+    /// Whether [`Self::read_element`] can probably execute a command line, alone or in a transaction.
+    #[must_use]
+    pub fn only_reads(&self, command: &Command, args: &[&[u8]]) -> bool {
+        self.has_all_keys() && (is_plain_read(command) || self.read_only_script(command, args).is_some())
+    }
+
+    /// Whether no key is locked, or belongs to another log or region.
+    fn has_all_keys(&self) -> bool {
+        self.slot_map().is_none()
+            && !self.has_txn_locks()
+            && !self.is_metadata_only()
+            && self.regions().is_none()
+    }
+
+    /// Executes a script or a transaction at the leader's time `now_ms`, and returns what it has logged. With `None`, the caller must
+    /// discard the reply and send the element through the log: it may write, or depends on a key that has expired since the last entry (R2).
+    pub fn read_element(
+        &self,
+        element: &Element<'_>,
+        now_ms: u64,
+        seed: u64,
+        host: &mut dyn Host,
+    ) -> Option<Vec<LogLine>> {
+        let now_ms = if is_injected(Bug::ReadOnlyTransactionSeesExpired) { 0 } else { now_ms };
+        let (Element::Command { user, .. } | Element::Transaction { user, .. }) = element;
+        let reader = Reader { keyspace: self, user: *user, db: 0, now_ms, seed };
+        let mut lines = LogBuffer::default();
+        match element {
+            _ if !self.has_all_keys() => return None,
+            Element::Command { db, args, .. } => {
+                let reader = Reader { db: *db, ..reader };
+                let command = reader.admit(Route::Direct, args)?;
+                with_reply(host, |reply| {
+                    reader.execute(command, args, CallContext::Client, &mut lines, reply)
+                })?;
+            }
+            Element::Transaction { watches, steps, .. } => {
+                reader.transaction(watches, steps, &mut lines, host)?
+            }
+        }
+        Some(lines.take())
+    }
+
+    /// An estimate of the bytes that a read returns from one of its keys. A fast command returns one element for each argument.
+    #[must_use]
+    pub fn reply_estimate(&self, db: usize, key: &[u8], command: &Command, arg_count: usize) -> usize {
+        let record = self.databases.get(db).and_then(|database| database.table.get(self.hash(key), key));
+        record.map_or(0, |record| {
+            let bytes = estimate(&record.value);
+            let elements = match &record.value {
+                _ if !command.flags.contains(Flags::FAST) => 1,
+                Value::List(list) => list.len(),
+                Value::Stream(stream) => stream.len(),
+                value => value.member_count(),
+            };
+            bytes.min((bytes / elements.max(1)).saturating_mul(arg_count))
+        })
+    }
+}
+
+fn with_reply<T: Default>(host: &mut dyn Host, mut write: impl FnMut(&mut Reply<'_>) -> T) -> T {
+    let mut result = T::default();
+    host.reply(0, &mut |reply| result = write(reply));
+    result
+}
+
+impl Reader<'_> {
+    /// The command of a line that may run. Apply produces the errors. Expiry is checked ahead, so that the statistics rarely count a
+    /// command twice.
+    fn admit(self, route: Route, args: &[&[u8]]) -> Option<&'static Command> {
+        let Self { keyspace, user, db, now_ms, .. } = self;
+        let command = command::resolve_logged(args, keyspace.level()).ok()?;
+        keyspace.admit_command(user, route, command, args).ok()?;
+        let next_ms = keyspace.databases.get(db)?.first_expiry_after(keyspace.time_ms());
+        let expires = next_ms.is_some_and(|ms| is_past(ms, now_ms))
+            && command.key_positions(args).unwrap_or_default().iter().any(|at| self.expires(db, args[*at]));
+        (!expires).then_some(command)
+    }
+
+    /// Whether a key or one of its members has expired since the last entry.
+    fn expires(self, db: usize, key: &[u8]) -> bool {
+        self.keyspace.exists_at(db, key, 0) && self.keyspace.has_expired_data(db, key, self.now_ms)
+    }
+
+    fn execute(
+        self,
+        command: &'static Command,
+        args: &[&[u8]],
+        context: CallContext,
+        lines: &mut LogBuffer,
+        reply: &mut Reply<'_>,
+    ) -> Option<()> {
+        let begun = reply.begin();
+        if !is_plain_read(command) {
+            let script = self.keyspace.read_only_script(command, args)?;
+            contain(|| script.run(self, args, lines, reply))??;
+        } else if self.context(args).invoke(command, reply).is_some() {
+            return None;
+        }
+        self.keyspace.track_read(self.db, command, args, reply);
+        reply.end(begun, command, args, context, 0);
+        Some(())
+    }
+
+    fn transaction(
+        self,
+        watches: &[Watch<'_>],
+        steps: &[Step<'_>],
+        lines: &mut LogBuffer,
+        host: &mut dyn Host,
+    ) -> Option<()> {
+        let (keyspace, exec) = (self.keyspace, command::lookup(b"exec")?);
+        let mut reads = Vec::with_capacity(steps.len());
+        for (step, n) in steps.iter().zip(0..) {
+            let Step::Command { db, args } = step else { return None };
+            let reader = Self { db: *db, seed: Random::for_command(self.seed, n, 0), ..self };
+            reads.push((reader, reader.admit(Route::Transaction, args)?, &args[..]));
+        }
+        if watches.iter().any(|watch| self.expires(watch.db, watch.key)) {
+            return None;
+        }
+        let is_aborted =
+            watches.iter().any(|w| keyspace.watch_broken(w.db, w.key, w.as_of_version, w.existed))
+                && !is_injected(Bug::ReadOnlyTransactionIgnoresWatch);
+        let begun: CommandStart = with_reply(host, |reply| {
+            let begun = reply.begin();
+            if is_aborted {
+                reply.null_array()
+            } else {
+                reply.array(reads.len())
+            }
+            begun
+        });
+        let mut measured = 0;
+        for (i, &(reader, command, args)) in reads.iter().enumerate().filter(|_| !is_aborted) {
+            if i.is_multiple_of(GROUP) {
+                let group = reads[i..].iter().take(GROUP);
+                keyspace.prefetch(group.filter_map(|(reader, _, args)| Some((reader.db, *args.get(1)?))));
+            }
+            let is_large = with_reply(host, |reply| {
+                reader
+                    .execute(command, args, CallContext::Transaction, lines, reply)
+                    .map(|()| reply.is_large())
+            })?;
+            if is_large && i >= measured {
+                // The replies can exceed a limit together (R203).
+                let rest = || reads[i + 1..].iter().take_while(|(_, command, _)| is_plain_read(command));
+                measured = i + 1 + rest().count();
+                with_reply(host, |reply| {
+                    reply.reserve_ahead(rest().map(|&(reader, command, args)| {
+                        move |reply: &mut Reply<'_>| reader.context(args).dry_run(command, reply)
+                    }));
+                });
+            }
+        }
+        with_reply(host, |reply| reply.end(begun, exec, &[b"exec"], CallContext::Client, 0));
+        Some(())
+    }
+}

@@ -1,0 +1,113 @@
+//! Decides when a replica starts a snapshot. Voters take turns with large ones, so that a majority stays at full speed.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use quorate_inject::{Bug, is_injected};
+
+use super::{Inner, Replica};
+use crate::raft::consensus::Consensus;
+use crate::transport::messages::{Request, Response, SnapshotPhase};
+use crate::types::NodeId;
+
+/// The log growth that triggers a snapshot on a witness, or on a node that is low on disk space.
+const SHORT_SNAPSHOT_LOG_BYTES: u64 = 8 << 20;
+/// A snapshot that is due after less log than this is too brief for turns.
+const TURN_BYTES_MIN: u64 = 32 << 20;
+/// The first cluster version whose binaries report their phase.
+const SINCE_LEVEL: u16 = 8;
+/// A voter that does not respond within this time counts as idle.
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Whether a snapshot may wait for its turn. The log has `grown` by this many bytes, of which `due` trigger a snapshot.
+fn may_wait(grown: u64, due: u64, free_bytes: Option<u64>) -> bool {
+    due >= TURN_BYTES_MIN
+        && grown / 2 < due
+        // The disk must hold the additional log and the snapshot, with a margin.
+        && free_bytes.is_none_or(|free| free / 8 > due)
+}
+
+/// Whether another voter goes before this one. Of those that wait, the one with the lowest ID does.
+fn goes_first((other, phase): (NodeId, SnapshotPhase), me: NodeId) -> bool {
+    phase == SnapshotPhase::Writing || phase == SnapshotPhase::Waiting && other < me
+}
+
+impl Replica {
+    /// Requests a snapshot if one is due. Each sweep repeats that, because openraft ignores a request while it finishes a snapshot.
+    pub(super) fn schedule_snapshot(&self, inner: &mut Inner, has_turn: bool) {
+        let consensus = &self.shared.consensus;
+        let grown = inner.growth.total - inner.growth.at_snapshot;
+        let due = inner.options.snapshot_log_bytes.max(inner.growth.last_snapshot_bytes);
+        // A snapshot that is being sent to a follower must not be superseded again and again: see `SnapshotStore::remove_old`.
+        let due = if inner.snapshots.is_sending() { due * 4 } else { due };
+        // A snapshot allows log compaction, which frees disk space.
+        let room = consensus.disk_space();
+        let is_short = room.is_some_and(|room| room.is_short);
+        let due = if is_short || inner.is_witness { due.min(SHORT_SNAPSHOT_LOG_BYTES) } else { due };
+        let is_due = grown >= due
+            && inner.non_hosting.is_none()
+            && !(inner.growth.requested && is_injected(Bug::SnapshotRequestedOnce))
+            && inner.fits_snapshot(room);
+        let phase = if inner.snapshot_in_progress.is_some() {
+            SnapshotPhase::Writing
+        } else if !is_due {
+            SnapshotPhase::Idle
+        } else if !has_turn && may_wait(grown, due, room.map(|room| room.free)) {
+            if !std::mem::replace(&mut inner.growth.asks_for_turn, true) {
+                tokio::task::spawn_local(self.clone().ask_for_turn());
+            }
+            SnapshotPhase::Waiting
+        } else {
+            inner.growth.requested = true;
+            consensus.trigger_snapshot();
+            SnapshotPhase::Writing
+        };
+        *consensus.snapshot_phase.lock().expect("not poisoned") = phase;
+    }
+
+    async fn ask_for_turn(self) {
+        let consensus = &self.shared.consensus;
+        let (me, voters) = (consensus.identity.node_id(), consensus.view().voters);
+        let others = voters.iter().filter(|id| **id != me && voters.contains(&me));
+        let phases = join_all(others.map(|id| phase_of(consensus, *id))).await;
+        let mut inner = self.shared.inner.borrow_mut();
+        inner.growth.asks_for_turn = false;
+        if !phases.into_iter().flatten().any(|other| goes_first(other, me)) {
+            self.schedule_snapshot(&mut inner, true);
+        }
+    }
+}
+
+async fn phase_of(consensus: &Consensus, id: NodeId) -> Option<(NodeId, SnapshotPhase)> {
+    let limit = consensus.request_timeout(id, REQUEST_TIMEOUT);
+    // An older binary would close the connection (R86). After the probe, the version is that of the peer's current process.
+    consensus.call(id, Request::Probe, limit).await.ok()?;
+    if consensus.identity.max_level_of(id) < SINCE_LEVEL {
+        return None;
+    }
+    match consensus.call(id, Request::SnapshotPhase, limit).await {
+        Ok(Response::SnapshotPhase(phase)) => Some((id, phase)),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DUE: u64 = 256 << 20;
+
+    #[test]
+    fn a_snapshot_waits_only_while_the_log_and_the_disk_allow_it() {
+        assert!(may_wait(DUE, DUE, None) && may_wait(2 * DUE - 2, DUE, Some(10 * DUE)));
+        assert!(!may_wait(2 * DUE, DUE, None));
+        assert!(!may_wait(DUE, DUE, Some(4 * DUE)));
+        assert!(!may_wait(SHORT_SNAPSHOT_LOG_BYTES, SHORT_SNAPSHOT_LOG_BYTES, None));
+    }
+
+    #[test]
+    fn exactly_one_of_two_waiting_voters_goes_first() {
+        assert!(goes_first((1, SnapshotPhase::Waiting), 2) && !goes_first((2, SnapshotPhase::Waiting), 1));
+        assert!(goes_first((2, SnapshotPhase::Writing), 1) && !goes_first((1, SnapshotPhase::Idle), 2));
+    }
+}

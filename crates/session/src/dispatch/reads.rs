@@ -1,0 +1,127 @@
+//! The shortcuts of reads: inline execution on the leader, read-only scripts and transactions, and the limit on reads in flight.
+
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::batch::BatchBuilder;
+use quorate_keyspace::command::{Command, Flags, Props};
+use quorate_keyspace::{Keyspace, Random, ReadOutcome};
+use quorate_replica::EncodedCommands;
+
+use super::{Dispatch, State};
+use crate::connection::replies::is_quick;
+use crate::connection::{Lane, READS_PENDING_MAX};
+
+/// A session yields after inline reads with this many bytes of requests and replies (R20).
+const INLINE_STEP_BYTES: usize = 64 << 10;
+/// The keys of this many reads are prefetched together.
+const GROUP: usize = 16;
+/// What an argument of an inline read counts, in addition to its length.
+const ARG_BYTES: usize = 16;
+
+impl State {
+    /// Whether the session must yield before it executes more reads.
+    pub(crate) fn take_inline_step(&self) -> bool {
+        self.inline_bytes.get() >= INLINE_STEP_BYTES && self.inline_bytes.take() > 0
+    }
+
+    fn may_read_inline(&self) -> bool {
+        let c = &self.connection;
+        c.in_flight.is_empty() && !c.modes.no_touch.get() && !c.modes.wants_previews.get()
+    }
+
+    /// Executes a read in this task if it is small and this node has a lease. Returns whether it has.
+    pub(super) fn try_inline_read(&self, command: &Command, args: &[&[u8]], shard: usize) -> bool {
+        let (c, shards) = (&self.connection, &self.node.shards);
+        let read = |k: &Keyspace, now_ms, seed| {
+            if (shards.is_multi_shard() || is_divided(k)) && k.cannot_serve_read(args) {
+                return 0;
+            }
+            c.in_flight.route(Lane::Reads, shard);
+            c.stats.restart_timer();
+            c.begin_command();
+            let is_done = self.execute_inline(k, args, now_ms, seed);
+            c.in_flight.finish_command();
+            usize::from(is_done)
+        };
+        self.may_read_inline() && is_quick(command, args) && shards.opened()[shard].read_inline(read) > 0
+    }
+
+    /// The same for a run of `count` quick reads. Returns the number executed.
+    pub(super) fn try_inline_run(&self, run: &EncodedCommands, count: usize) -> usize {
+        if !self.may_read_inline() {
+            return 0;
+        }
+        self.node.replica.read_inline(|k, now_ms, seed| {
+            self.connection.stats.restart_timer();
+            let mut keys = run.read_keys();
+            let executed = run.reads().zip(0_usize..).take_while(|(args, n)| {
+                if n.is_multiple_of(GROUP) && count > 1 {
+                    k.prefetch(keys.by_ref().take(GROUP));
+                }
+                // A short pipeline is not split, so that its replies share a write.
+                self.inline_bytes.get() < 2 * INLINE_STEP_BYTES
+                    && self.execute_inline(k, args, now_ms, Random::for_command(seed, *n as u64, 0))
+            });
+            if is_divided(k) { 0 } else { executed.count() }
+        })
+    }
+
+    /// Returns false, without a reply, if that is long or depends on a key that has expired since the last entry (R2).
+    fn execute_inline(&self, k: &Keyspace, args: &[&[u8]], now_ms: u64, seed: u64) -> bool {
+        let c = &self.connection;
+        let before = c.output.bytes();
+        let is_done = c.try_read(|reply| {
+            k.read_as_user(c.auth.user.get(), c.db.get(), args, now_ms, seed, reply) == ReadOutcome::Done
+        });
+        let request: usize = args.iter().map(|arg| arg.len() + ARG_BYTES).sum();
+        self.inline_bytes.update(|bytes| bytes + request + c.output.bytes().saturating_sub(before));
+        c.position.seen.set(k.index());
+        is_done
+    }
+
+    /// Whether a command can be part of a script or transaction on the read path.
+    pub(super) fn only_reads(&self, command: &Command, args: &[&[u8]]) -> bool {
+        !command.flags.contains(Flags::WRITE)
+            && !self.node.shards.is_multi_shard()
+            && self.node.replica.with_keyspace(|k| k.only_reads(command, args))
+    }
+
+    /// Sends a script that cannot write down the read path.
+    pub(super) fn read_script(&self, args: &[&[u8]]) -> Dispatch {
+        if !self.enter(Lane::Reads, 0) {
+            return Dispatch::WhenIdle;
+        }
+        let mut batch = BatchBuilder::new();
+        batch.command_by(self.connection.auth.user.get(), self.connection.db.get(), args);
+        self.node.replica.read_element(&self.client, batch.finish_alone());
+        Dispatch::Done
+    }
+
+    /// Whether a read may follow the writes in flight. The caller adds its own `count` commands, of these `bytes`, to them.
+    ///
+    /// Nothing can stop such a read later, so beyond [`READS_PENDING_MAX`] commands its reply must be expected to fit (R203).
+    pub(super) fn admits_read(&self, command: &Command, args: &[&[u8]], count: usize, bytes: usize) -> bool {
+        let (c, shards) = (&self.connection, &self.node.shards);
+        if c.in_flight.len() + count < READS_PENDING_MAX || is_injected(Bug::ReadWindowIgnoresReplies) {
+            return true;
+        }
+        let keys = command.key_positions(args).unwrap_or_default();
+        if keys.is_empty() && !command.flags.contains(Flags::FAST) || command.has(Props::KEY_PATTERNS) {
+            return false;
+        }
+        // Each key may have received everything that is in flight.
+        let written = c.in_flight.bytes() + bytes;
+        let estimate = |key: &[u8]| {
+            shards.opened().get(shards.of(key))?.with_keyspace(|k| {
+                (!k.is_metadata_only())
+                    .then(|| written + k.reply_estimate(c.db.get(), key, command, args.len()))
+            })
+        };
+        let expected: Option<usize> = keys.iter().map(|at| estimate(args[*at])).sum();
+        expected.is_some_and(|expected| c.in_flight.expect_reply(count, expected))
+    }
+}
+
+/// Whether a key may be locked, or belong to another log.
+fn is_divided(keyspace: &Keyspace) -> bool {
+    keyspace.slot_map().is_some() || keyspace.has_txn_locks() || keyspace.is_metadata_only()
+}
