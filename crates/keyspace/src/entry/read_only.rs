@@ -71,6 +71,7 @@ impl Keyspace {
 
     /// An estimate of the bytes that a read returns from one of its keys. A fast command returns one element for each argument.
     #[must_use]
+    #[expect(clippy::disallowed_methods, reason = "only sessions call it, and apply does not")]
     pub fn reply_estimate(&self, db: usize, key: &[u8], command: &Command, arg_count: usize) -> usize {
         let record = self.databases.get(db).and_then(|database| database.table.get(self.hash(key), key));
         record.map_or(0, |record| {

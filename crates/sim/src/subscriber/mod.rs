@@ -262,7 +262,7 @@ impl Subscriber {
         self.send(&["MGET", "t:clock", key], Pending::Get { key: key.to_owned(), own: self.own, keeps });
     }
 
-    /// Reads a key through the log, in MULTI/EXEC.
+    /// Reads a key in MULTI/EXEC.
     pub fn get_in_log(&mut self, key: &str) {
         if self.options.caching == Caching::OptIn {
             self.send_preamble(&["CLIENT", "CACHING", "YES"]);

@@ -86,8 +86,9 @@ pub(crate) fn picks_after_a_snapshot(seed: u64) -> Vec<Violation> {
     lab.c.restart(fresh);
     lab.run_for(SECOND);
     for _ in 0..10 {
-        for command in [&b"MULTI"[..], b"RANDOMKEY", b"EXEC"] {
-            lab.call_unrecorded(line, &[command]);
+        // The write makes every replica execute the transaction.
+        for command in ["MULTI", "RANDOMKEY", "DEL none", "EXEC"] {
+            lab.call_unrecorded(line, &Vec::from_iter(command.split(' ').map(str::as_bytes)));
         }
     }
     lab.check_history(&[1, 2, 3])

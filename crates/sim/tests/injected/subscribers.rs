@@ -193,7 +193,8 @@ fn a_key_is_read_and_changed_on_another_core(seed: u64) -> Vec<Violation> {
     // While this is in flight, the following commands gather in one batch.
     send(&mut writer, "SET t:k old");
     lab.run_for(5 * MS);
-    ["MULTI", "GET t:k", "EXEC"].iter().for_each(|line| send(&mut reader, line));
+    // The write puts the transaction into that batch.
+    ["MULTI", "GET t:k", "DEL t:none", "EXEC"].iter().for_each(|line| send(&mut reader, line));
     lab.run_for(5 * MS);
     // The second key makes a second task, without which the entry is applied serially.
     ["SET t:k new", "SET t:other 1"].iter().for_each(|line| send(&mut writer, line));
