@@ -53,14 +53,20 @@ pub(crate) fn read<'a>(
     for queue in queues {
         final_state.queues.insert(queue, read_list(client, &keys::queue(queue))?);
     }
-    final_state.journal = read_list(client, keys::JOURNAL)?;
-    for account in 0..keys::ACCOUNTS {
-        let balance = client.expect(&["GET", &keys::account(account)])?;
-        final_state
-            .balances
-            .push(balance.as_str().map_or(Ok(0), str::parse).context("a balance is not a number")?);
+    // A transfer whose client has timed out may still commit between these reads. Only one that is in the journal causes a repetition.
+    loop {
+        final_state.journal = read_list(client, keys::JOURNAL)?;
+        final_state.balances.clear();
+        for account in 0..keys::ACCOUNTS {
+            let balance = client.expect(&["GET", &keys::account(account)])?;
+            final_state
+                .balances
+                .push(balance.as_str().map_or(Ok(0), str::parse).context("a balance is not a number")?);
+        }
+        if read_list(client, keys::JOURNAL)?.len() <= final_state.journal.len() {
+            return Ok(final_state);
+        }
     }
-    Ok(final_state)
 }
 
 /// Executes one command for each of the numbers, in pipelines.
