@@ -186,7 +186,7 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::LostWritesNotSaved, split_brain, 1),
     (Bug::RegionWaitCountsOneNode, |seed| uneven_logs(seed, 1, &[1, 2, 3, 4]), 2),
     (Bug::TakeoverTakesAnyLog, |seed| uneven_logs(seed, 2, &EAST.1), 1),
-    (Bug::RegionWaitSkipsFsync, standby_loses_power, 5),
+    (Bug::RegionWaitSkipsFsync, standby_loses_power, 8),
     (Bug::TakeoverLeavesLinkOpen, late_entries, 8),
     (Bug::FencedRegionElects, returns_without_leader, 2),
     (Bug::RegionLeaseIgnored, primary_is_isolated, 1),
