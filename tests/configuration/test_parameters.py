@@ -241,7 +241,8 @@ def test_a_refusal_by_config_set_names_the_parameter_and_changes_nothing(tmp_pat
 
 def test_a_proxy_starts_with_every_value(make_cluster, start_proxy):  # noqa: F811
     node = make_cluster().start(1).nodes[0]
-    of_proxy = [p for p in TABLE if p.name.startswith(("log", "tcp-", "maxclients", "queue-memory-limit")) and p.name != "log-keep-size"]
+    of_storage = ("log-keep-size", "log-direct-io")
+    of_proxy = [p for p in TABLE if p.name.startswith(("log", "tcp-", "maxclients", "queue-memory-limit")) and p.name not in of_storage]
     for settings in combinations(of_proxy):
         proxy = start_proxy(node.port, *(f"--set={name}={value}" for name, value in settings.items())).wait_fit([node])
         assert proxy.call("SET", "k", "v") == "OK", settings
