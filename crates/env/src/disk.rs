@@ -113,7 +113,7 @@ pub trait Disk: Send + Sync {
         self.submit(Queue::Log, ops, done);
     }
 
-    /// Calls `read`, which blocks on this disk, on a thread that may block.
+    /// Calls `read`, which blocks on this disk, on a thread that may block. Calls it at once if it would wait for writes there.
     fn spawn_read(&self, read: Box<dyn FnOnce() + Send>) {
         read();
     }

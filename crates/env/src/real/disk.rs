@@ -87,7 +87,11 @@ impl Disk for RealDisk {
     }
 
     fn spawn_read(&self, read: Box<dyn FnOnce() + Send>) {
-        self.log_sync.submit(Submission::call(read));
+        // A commit may depend on this read, so it must not wait for an fsync. Nor may the log wait for a read that hangs.
+        match self.snapshot.state.outstanding_ops.load(Ordering::Relaxed) {
+            0 => self.snapshot.submit(Submission::call(read)),
+            _ => read(),
+        }
     }
 
     fn space(&self, dir: &Path, found: Box<dyn FnOnce(Option<Space>) + Send>) {
@@ -209,8 +213,10 @@ impl Writer {
         let mine = state.clone();
         let thread = thread::Builder::new().name(name.to_owned()).spawn(move || {
             for Submission { ops, done, appends } in queue {
+                let count = ops.len();
                 let execute = if appends { Handles::append } else { Handles::execute };
                 let result = execute(&mut mine.handles.lock().unwrap_or_else(PoisonError::into_inner), ops);
+                mine.outstanding_ops.fetch_sub(count, Ordering::Relaxed);
                 done(result);
                 mine.outstanding.fetch_sub(1, Ordering::Release);
             }
@@ -220,6 +226,7 @@ impl Writer {
 
     fn submit(&self, submission: Submission) {
         self.state.outstanding.fetch_add(1, Ordering::Relaxed);
+        self.state.outstanding_ops.fetch_add(submission.ops.len(), Ordering::Relaxed);
         let sent = self.submissions.as_ref().map(|submissions| submissions.send(submission));
         // A completion panicked and killed the thread, so this submission can never execute.
         if let Some(Err(mpsc::SendError(submission))) = sent {
@@ -234,6 +241,8 @@ struct WriterState {
     handles: Mutex<Handles>,
     /// Submissions that the thread has yet to complete.
     outstanding: AtomicUsize,
+    /// The operations in them. A read has none.
+    outstanding_ops: AtomicUsize,
     /// All writes go to the writer thread until this time ([`Instant::as_nanos`]).
     pause_until: AtomicU64,
 }
@@ -538,6 +547,28 @@ mod tests {
 
     fn ops(path: &Path, bytes: usize) -> Vec<Op> {
         vec![Op::Write { path: path.into(), offset: 0, bufs: vec![vec![7; bytes].into()] }]
+    }
+
+    #[test]
+    fn a_read_and_a_sync_do_not_wait_for_each_other() {
+        let (dir, disk) =
+            (tempfile::tempdir().expect("a temporary directory"), RealDisk::new().expect("threads"));
+        let (done, finished) = mpsc::channel();
+        let next = || finished.recv_timeout(Duration::from_secs(60)).expect("it does not wait");
+        let sync = |queue, name| {
+            let (ops, done) = (vec![Op::SyncDir { path: dir.path().into() }], done.clone());
+            disk.submit(queue, ops, Box::new(move |_| _ = done.send(name)));
+        };
+        let (release, released) = mpsc::channel::<()>();
+        disk.spawn_read(Box::new(move || _ = released.recv()));
+        for queue in [Queue::Log, Queue::LogSync] {
+            sync(queue, "log");
+            assert_eq!(next(), "log");
+        }
+        sync(Queue::Snapshot, "snapshot");
+        disk.spawn_read(Box::new(move || _ = done.send("read")));
+        assert_eq!(next(), "read");
+        drop(release);
     }
 
     #[test]

@@ -106,6 +106,8 @@ pub(crate) async fn read_records(
         if let Some(records) = step? {
             return Ok(records);
         }
+        // The step may have run on this thread.
+        tokio::task::yield_now().await;
     }
 }
 

@@ -51,14 +51,10 @@ impl RpcServer {
     }
 
     async fn payload_of(&self, shard: ShardId, index: u64, term: u64) -> io::Result<Option<GoodCopy>> {
-        let mut reading = self.log.begin_read(shard, index..index.saturating_add(1), 0)?;
-        loop {
-            if let Some(entries) = reading.step()? {
-                let entry = entries.into_iter().find(|entry| (entry.index, entry.term) == (index, term));
-                return Ok(entry.map(|entry| GoodCopy::Bytes(entry.payload)));
-            }
-            tokio::task::yield_now().await;
-        }
+        let entries =
+            super::log_storage::read_records(&self.log, shard, index..index.saturating_add(1), 0).await?;
+        let entry = entries.into_iter().find(|entry| (entry.index, entry.term) == (index, term));
+        Ok(entry.map(|entry| GoodCopy::Bytes(entry.payload)))
     }
 
     /// The newest snapshot, if it covers `index`. Otherwise this requests a new one, for the caller's next attempt.
