@@ -73,6 +73,10 @@ bugs! {
     LogKeptForever,
     /// A due snapshot is requested only once, although Raft may ignore the request while the previous snapshot is pending.
     SnapshotRequestedOnce,
+    /// A voter starts a large snapshot while another voter writes one.
+    SnapshotIgnoresTurn,
+    /// A voter waits for its turn to write a snapshot, however far its log grows.
+    SnapshotWaitsForever,
     /// A backup uses a snapshot that was already being fsynced when the backup was requested, as if it had started afterwards.
     SyncingSnapshotIsNew,
     /// A due job with CALL runs in every active-active region that has a copy of its queue (R155).

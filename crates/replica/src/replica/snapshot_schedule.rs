@@ -22,7 +22,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// Whether a snapshot may wait for its turn. The log has `grown` by this many bytes, of which `due` trigger a snapshot.
 fn may_wait(grown: u64, due: u64, free_bytes: Option<u64>) -> bool {
     due >= TURN_BYTES_MIN
-        && grown / 2 < due
+        && (grown / 2 < due || is_injected(Bug::SnapshotWaitsForever))
         // The disk must hold the additional log and the snapshot, with a margin.
         && free_bytes.is_none_or(|free| free / 8 > due)
 }
@@ -72,7 +72,9 @@ impl Replica {
         let phases = join_all(others.map(|id| phase_of(consensus, *id))).await;
         let mut inner = self.shared.inner.borrow_mut();
         inner.growth.asks_for_turn = false;
-        if !phases.into_iter().flatten().any(|other| goes_first(other, me)) {
+        if !phases.into_iter().flatten().any(|other| goes_first(other, me))
+            || is_injected(Bug::SnapshotIgnoresTurn)
+        {
             self.schedule_snapshot(&mut inner, true);
         }
     }

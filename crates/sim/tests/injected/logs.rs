@@ -57,6 +57,77 @@ fn snapshot_due_behind_a_slow_one(seed: u64) -> Vec<Violation> {
     lab.check_history(&[1])
 }
 
+/// Three voters with 20 MiB of data, whose snapshots are due after 2 MiB more log.
+fn before_large_snapshots(seed: u64) -> (Lab, usize) {
+    let mut lab = Lab::new(seed, 3, Settings::default().with("snapshot-log-size", "32mb"));
+    let leader = lab.roles()[0];
+    let line = lab.connect(leader);
+    write_megabytes(&mut lab, line, 30);
+    (lab, line)
+}
+
+fn write_megabytes(lab: &mut Lab, line: usize, count: usize) {
+    let value = vec![b'v'; 256 << 10];
+    for n in 0..4 * count {
+        lab.call_unrecorded(line, &[b"SET", format!("large:{}", n % 80).as_bytes(), &value]);
+    }
+}
+
+fn limit_disk(lab: &mut Lab, node: usize, bandwidth: u64) {
+    let machine = lab.c.machine(node);
+    lab.c.world().disk(machine).set_profile(DiskProfile { bandwidth, ..DiskProfile::default() });
+}
+
+/// The nodes that have a snapshot file with this suffix.
+fn nodes_with(lab: &mut Lab, suffix: &str) -> Vec<usize> {
+    let has = |node: &usize| {
+        let machine = lab.c.machine(*node);
+        lab.c.world().disk(machine).list("data/snapshots").iter().any(|name| name.ends_with(suffix))
+    };
+    (1..=3).filter(has).collect()
+}
+
+/// The same entry makes a snapshot due on all voters. One may start while the previous one still syncs its file.
+fn snapshots_due_together(seed: u64) -> Vec<Violation> {
+    let (mut lab, line) = before_large_snapshots(seed);
+    (1..=3).for_each(|node| limit_disk(&mut lab, node, 10 << 20));
+    write_megabytes(&mut lab, line, 2);
+    for _ in 0..120 {
+        lab.run_for(100 * MS);
+        if nodes_with(&mut lab, ".tmp").len() == 3 {
+            return vec![Violation {
+                promise: Promise::Heals,
+                what: "all voters write a snapshot".to_owned(),
+            }];
+        }
+    }
+    assert_eq!(nodes_with(&mut lab, ".snap"), [1, 2, 3]);
+    lab.write_on_each(&[1, 2, 3], "r")
+}
+
+/// A follower's snapshot hardly advances, while the logs of the other voters keep growing.
+fn snapshot_due_behind_another_voter(seed: u64) -> Vec<Violation> {
+    let (mut lab, line) = before_large_snapshots(seed);
+    let [leader, other, slow] = lab.roles()[..] else { unreachable!("three nodes") };
+    lab.run_for(SECOND);
+    limit_disk(&mut lab, slow, 1 << 20);
+    let operator = lab.connect(slow);
+    lab.call_unrecorded(operator, &[b"BGSAVE"]);
+    lab.run_for(SECOND);
+    write_megabytes(&mut lab, line, 3);
+    lab.run_for(SECOND);
+    assert_eq!(nodes_with(&mut lab, ".snap"), [0; 0]);
+    write_megabytes(&mut lab, line, 32);
+    lab.run_for(SECOND);
+    if nodes_with(&mut lab, ".snap").len() < 2 {
+        return vec![Violation {
+            promise: Promise::Heals,
+            what: "a log grows without a snapshot".to_owned(),
+        }];
+    }
+    lab.write_on_each(&[leader, other], "r")
+}
+
 /// A former leader's log ends with many entries that no other node has. The next leader truncates them and appends a few, one of them large
 /// enough to trigger a snapshot. Then this machine loses power.
 pub(crate) fn cut_entries_return(seed: u64) -> Vec<Violation> {
@@ -133,6 +204,8 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::RecoveringVotersAwaitOldLeader, transfer_among_recovering_voters, 3),
     (Bug::LogKeptForever, slow_follower, 1),
     (Bug::SnapshotRequestedOnce, snapshot_due_behind_a_slow_one, 1),
+    (Bug::SnapshotIgnoresTurn, snapshots_due_together, 1),
+    (Bug::SnapshotWaitsForever, snapshot_due_behind_another_voter, 1),
     (Bug::SnapshotBeforeLog, cut_entries_return, 24),
     (Bug::FoundSnapshotNotSynced, killed_behind_the_rename, 12),
 ];
