@@ -1,6 +1,7 @@
 """Requests take no log entry that they do not need, and keep their order, isolation and memory limits (R1, R2, R4, R18, R203)."""
 
 import time
+from contextlib import ExitStack
 
 import pytest
 from cluster import NO_FAILOVER, Cluster, eventually
@@ -117,15 +118,36 @@ def messages_follow_writes(node):
         return seen == list(range(1, 11))
 
 
-def large_replies_narrow_the_window(node):
+def large_replies_narrow_the_window(node, first=(), read=("GET", "big")):
     """A connection that has had only small replies then asks for 300 MB, and reads nothing."""
     node.call("SET", "big", bytes(300_000))
     with node.connect() as connection:
         connection.pipeline([("SET", "small", 1), ("GET", "small")] * 5000)
-        connection.sock.sendall((encode("INCR", "done") + encode("GET", "big")) * 1000)
+        connection.sock.sendall(b"".join(encode(*command) for command in first) + (encode("INCR", "done") + encode(*read)) * 1000)
         eventually(lambda: node.call("GET", "done"), "the pipeline has begun")
         time.sleep(0.5)
         return int(node.call("GET", "done")) < 250
+
+
+COPY, GET = ("COPY", "big", "grown"), ("GET", "grown")
+# What is stored beforehand, what starts the pipeline, and the read.
+HIDDEN_SIZES = {
+    "SETRANGE": ([], [("SETRANGE", "grown", 300_000, "x")], GET),
+    "COPY": ([], [COPY], GET),
+    "MULTI": ([], multi(COPY), GET),
+    "EVAL": ([], [("EVAL", CALL, 0, *COPY)], GET),
+    "SWAPDB": ([("SELECT", 1), ("SET", "grown", bytes(300_000))], [("SWAPDB", 0, 1)], GET),
+    "one large field": ([("HSET", "h", "big", bytes(300_000), *range(4000))], [], ("HGET", "h", "big")),
+    "repeated members": ([("SADD", "s", bytes(3000))], [], ("SRANDMEMBER", "s", -100)),
+}
+
+
+@pytest.mark.parametrize("kind", HIDDEN_SIZES)
+def test_a_reply_that_is_larger_than_it_seems_narrows_the_window(node, kind):
+    stored, first, read = HIDDEN_SIZES[kind]
+    with node.connect() as connection:
+        connection.pipeline([("PING",), *stored])
+    assert large_replies_narrow_the_window(node, first, read)
 
 
 def a_full_node_refuses_writes(node):
@@ -186,10 +208,57 @@ def test_nothing_overtakes_a_missing_quorum(make_cluster, bug):
 def test_the_messages_of_a_pipeline_keep_their_order(node):
     script = "redis.call('publish', 'order', ARGV[1])"
     ways = [lambda n: [("PUBLISH", "order", n)], lambda n: multi(("PUBLISH", "order", n)), lambda n: [("EVAL", script, 0, n)]]
+    ways.append(lambda n: [("EVAL", CALL, 0, "PUBLISH", "order", n)])
     with node.connect() as publisher, node.connect() as subscriber:
         subscriber.call("SUBSCRIBE", "order")
-        publisher.pipeline([command for n, way in enumerate([0, 0, 1, 0, 2, 0, 1, 2] * 5) for command in (("SET", "k", n), *ways[way](n))])
+        publisher.pipeline([command for n, way in enumerate([0, 0, 1, 0, 2, 0, 3, 0, 1, 2] * 4) for command in (("SET", "k", n), *ways[way](n))])
         assert [int(subscriber.receive()[2]) for _ in range(40)] == list(range(40))
+
+
+def test_a_message_follows_that_of_another_clients_earlier_transaction(node):
+    with node.connect() as first, node.connect() as second, node.connect() as subscriber:
+        subscriber.call("SUBSCRIBE", "shared")
+        for _ in range(100):
+            first.sock.sendall(b"".join(encode(*command) for command in multi(("INCR", "n"), ("PUBLISH", "shared", "first"))))
+            later, receivers = second.pipeline([("INCR", "n"), ("PUBLISH", "shared", "second")])
+            earlier = [first.receive() for _ in range(4)][-1][0]
+            messages = [subscriber.receive()[2] for _ in range(2)]
+            assert receivers >= 1
+            assert later < earlier or messages == [b"first", b"second"]
+
+
+def test_no_message_follows_a_write_without_a_quorum(make_cluster):
+    cluster = make_cluster(["shards=1"]).start(3)
+    node = cluster.leader()
+    with node.connect() as connection:
+        connection.call("SET", "n", 1)
+        for other in cluster.others(node):
+            other.kill()
+        assert "NOQUORUM" in str(connection.pipeline([("INCR", "n"), ("PING",), ("PUBLISH", "c", "m")])[-1])
+
+
+@pytest.mark.parametrize("kind", REQUESTS)
+def test_eviction_sees_the_accesses_of_a_read_only_request(shared, node, kind):
+    leader = shared.leader()
+    node.call("CONFIG", "SET", "maxmemory-policy", "allkeys-lfu", "lfu-log-factor", 0)
+    try:
+        with node.connect() as connection:
+            connection.call("SET", "hot", "v")
+            for _ in range(40):
+                ask(connection, REQUESTS[kind](("GET", "hot")))
+        assert leader.call("OBJECT", "FREQ", "hot") >= 40
+    finally:
+        node.call("CONFIG", "SET", "maxmemory-policy", "noeviction")
+
+
+def test_many_clients_get_their_own_replies_in_order(node):
+    with ExitStack() as stack:
+        clients = list(enumerate(stack.enter_context(node.connect()) for _ in range(80)))
+        for count in range(1, 6):
+            for commands in (("PING", "INCR", "GET"), ("GET", "GET")):
+                for key, client in clients:
+                    client.sock.sendall(b"".join(encode(name, count if name == "PING" else key) for name in commands))
+                assert {int(client.receive()) for _, client in clients for _ in commands} == {count}
 
 
 def test_a_script_in_use_stays_cached(node):

@@ -38,13 +38,15 @@ use std::sync::Arc;
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::acl::Denied;
 use quorate_keyspace::command::admission::{DEBUG_NOT_ALLOWED, Refusal, Route};
-use quorate_keyspace::command::{self, Command, Control, Flags, Handler, Props, control_of, has_props};
+use quorate_keyspace::command::{
+    self, Command, Control, Flags, Handler, Nested, Props, control_of, has_props,
+};
 use quorate_keyspace::{CallContext, CommandError, FinishedCommand, Keyspace, Meter, Reply, ShardSet};
 use quorate_replica::{Client, Failure, Replica, Transaction};
 
 use crate::commands::multi::{Queue, Watches};
 use crate::commands::{self, Action};
-use crate::connection::replies::{is_compound, is_quick};
+use crate::connection::replies::{is_compound, is_quick, may_expand};
 use crate::connection::snapshot::is_read as is_snapshot_read;
 use crate::connection::{Connection, LARGE_BYTES, Lane, READS_PENDING_MAX, ReplyMode};
 use crate::node::Node;
@@ -497,9 +499,13 @@ impl State {
         }
         let may_publish = !is_large && self.may_publish(command, args);
         let has_events = is_large || may_publish || command.flags.contains(Flags::ADMIN);
-        if has_events && in_flight.has_messages.get() {
+        let may_run_script = || command.writing_script().is_some() || command.nested == Nested::Once;
+        if has_events && in_flight.has_messages.get()
+            || self.script_could_overtake_message() && may_run_script()
+        {
             return Dispatch::WhenIdle;
         }
+        in_flight.may_expand.update(|may| may || may_expand(command));
         let mut shard = 0;
         if self.node.shards.is_multi_shard() {
             // A large write gets its own entry, so it could overtake a command that a lock has stopped.

@@ -15,6 +15,7 @@ use tokio::io::AsyncWriteExt;
 use crate::commands::log_in_by_certificate;
 use crate::connection::input::{Admission, Incoming, NO_MEMORY, RATE_CHECK_INTERVAL};
 use crate::connection::output::{OUTPUT_SOFT_BYTES, ReadAhead, drain, flush, may_execute, wait_for_event};
+use crate::connection::wake::requeue;
 use crate::connection::{Connection, LARGE_BYTES, READS_PENDING_MAX};
 use crate::dispatch::fast_path::Rules;
 use crate::dispatch::{Dispatch, LOADING, State};
@@ -39,6 +40,10 @@ const RETRY_PAUSE: std::time::Duration = std::time::Duration::from_millis(2);
 const PIPELINE_QUIET: std::time::Duration = std::time::Duration::from_millis(250);
 /// A client that never pauses is disconnected after this long.
 const PIPELINE_REFUSAL_MAX: std::time::Duration = std::time::Duration::from_secs(2);
+
+/// With this many clients, all ready sessions execute their input before any writes its replies. The writes then follow each other, so
+/// their code stays in the CPU cache, and a client with many connections is woken less often.
+const GROUPED_REPLIES_CLIENTS_MIN: usize = 32;
 
 /// Drives one connection: reads and dispatches its commands, and writes the replies.
 pub struct Session {
@@ -130,7 +135,7 @@ impl Session {
         let connection = state.connection.clone();
         let mut window = FIRST_WINDOW;
         let (mut streak, mut commands_seen) = (0_u32, connection.traffic.commands.get());
-        let mut postponed = None;
+        let (mut postponed, mut has_new_input) = (None, false);
         let mut incoming = Incoming::new(state.node.replica.memory());
         let mut ahead = ReadAhead::new(state.node.replica.memory());
         loop {
@@ -174,7 +179,19 @@ impl Session {
                     continue;
                 }
             };
+            let has_output = connection.output.bytes() > 0;
+            if std::mem::take(&mut has_new_input)
+                && needs_input
+                && has_output
+                && state.node.connected() >= GROUPED_REPLIES_CLIENTS_MIN
+            {
+                requeue().await;
+            }
             flush(stream, &connection).await?;
+            if !needs_input && has_output && connection.output.bytes() == 0 {
+                // If that output was what held back the buffered commands, no event will follow.
+                connection.wake.notify_one();
+            }
             let awaits_rest = needs_input
                 && state.refuses_since.is_some_and(|since| since.elapsed() < PIPELINE_REFUSAL_MAX);
             let lacks_quorum = needs_input && !awaits_rest && state.node.decide_disconnect(&connection);
@@ -242,13 +259,23 @@ impl Session {
                 connection.grow_input(decoder, |decoder| _ = decoder.buffer()).await;
             }
             let large = incoming.is_large();
-            tokio::select! {
-                biased;
-                read = wait_for_event(stream, &connection, wants_more.then_some(&mut *decoder)) => received(&connection, read?),
-                // Wake up to check the arrival rate of the large command.
-                () = clock::sleep(RATE_CHECK_INTERVAL), if large => {}
-                () = clock::sleep(PIPELINE_QUIET), if awaits_rest => state.refuses_since = None,
-            }
+            let event = wait_for_event(stream, &connection, wants_more.then_some(&mut *decoder));
+            let read = if large || awaits_rest {
+                tokio::select! {
+                    biased;
+                    read = event => read?,
+                    // Wake up to check the arrival rate of the large command.
+                    () = clock::sleep(RATE_CHECK_INTERVAL), if large => None,
+                    () = clock::sleep(PIPELINE_QUIET), if awaits_rest => {
+                        state.refuses_since = None;
+                        None
+                    }
+                }
+            } else {
+                event.await?
+            };
+            received(&connection, read);
+            has_new_input = read.is_some();
         }
     }
 }

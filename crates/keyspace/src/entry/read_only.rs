@@ -34,10 +34,13 @@ impl Keyspace {
 
     /// Whether no key is locked, or belongs to another log or region.
     fn has_all_keys(&self) -> bool {
-        self.slot_map().is_none()
-            && !self.has_txn_locks()
-            && !self.is_metadata_only()
-            && self.regions().is_none()
+        !self.is_divided() && self.regions().is_none()
+    }
+
+    /// Whether a key may be locked, or belong to another log.
+    #[must_use]
+    pub fn is_divided(&self) -> bool {
+        self.slot_map().is_some() || self.has_txn_locks() || self.is_metadata_only()
     }
 
     /// Executes a script or a transaction at the leader's time `now_ms`, and returns what it has logged. With `None`, the caller must
@@ -69,20 +72,22 @@ impl Keyspace {
         Some(lines.take())
     }
 
-    /// An estimate of the bytes that a read returns from one of its keys. A fast command returns one element for each argument.
+    /// An estimate of the bytes that a read returns from one of its keys. Of a collection, a fast command returns only
+    /// numbers, or the hash fields that it names.
     #[must_use]
     #[expect(clippy::disallowed_methods, reason = "only sessions call it, and apply does not")]
-    pub fn reply_estimate(&self, db: usize, key: &[u8], command: &Command, arg_count: usize) -> usize {
+    pub fn reply_estimate(&self, db: usize, key: &[u8], command: &Command, args: &[&[u8]]) -> usize {
         let record = self.databases.get(db).and_then(|database| database.table.get(self.hash(key), key));
-        record.map_or(0, |record| {
-            let bytes = estimate(&record.value);
-            let elements = match &record.value {
-                _ if !command.flags.contains(Flags::FAST) => 1,
-                Value::List(list) => list.len(),
-                Value::Stream(stream) => stream.len(),
-                value => value.member_count(),
-            };
-            bytes.min((bytes / elements.max(1)).saturating_mul(arg_count))
+        let is_fast = command.flags.contains(Flags::FAST);
+        record.map_or(0, |record| match &record.value {
+            Value::Hash(hash) if is_fast => args
+                .iter()
+                .skip(2)
+                .filter_map(|field| hash.get(&self.settings.rules, field))
+                .map(<[u8]>::len)
+                .sum(),
+            Value::List(_) | Value::Set(_) | Value::SortedSet(_) | Value::Stream(_) if is_fast => 0,
+            value => estimate(value),
         })
     }
 }

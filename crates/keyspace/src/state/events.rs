@@ -349,6 +349,10 @@ impl EventBuffer {
         }
     }
 
+    pub(crate) fn count(&self) -> usize {
+        self.buffered.len()
+    }
+
     pub(crate) fn take(&mut self) -> Vec<KeyspaceEvent> {
         (self.message_bytes, self.changed_bytes) = (0, 0);
         std::mem::take(&mut self.buffered)

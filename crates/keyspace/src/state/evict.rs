@@ -76,7 +76,8 @@ impl EvictionPolicy {
     }
 
     /// Whether this is an LRU or LFU policy.
-    pub(crate) fn tracks_access(self) -> bool {
+    #[must_use]
+    pub fn tracks_access(self) -> bool {
         matches!(self, Self::Evict { order: EvictionOrder::Lru | EvictionOrder::Lfu, .. })
     }
 }

@@ -786,6 +786,12 @@ impl Keyspace {
         self.events.notify_flags.any()
     }
 
+    /// The number of events that [`Self::take_events`] would return.
+    #[must_use]
+    pub fn pending_events(&self) -> usize {
+        self.events.count()
+    }
+
     /// Takes the events since the last call, in order.
     pub fn take_events(&mut self) -> Vec<KeyspaceEvent> {
         self.events.take()

@@ -205,12 +205,7 @@ impl Inner {
     ) -> Executed {
         let mut ahead = VecDeque::new();
         let index = self.keyspace.index();
-        let (mut warmed, is_divided) = (
-            0,
-            self.keyspace.slot_map().is_some()
-                || self.keyspace.has_txn_locks()
-                || self.keyspace.is_metadata_only(),
-        );
+        let (mut warmed, is_divided) = (0, self.keyspace.is_divided());
         loop {
             if let Some(workers) = workers.filter(|_| ahead.is_empty()) {
                 ahead = self.read_ahead(chunk, now_ms, workers);

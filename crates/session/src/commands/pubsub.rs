@@ -218,21 +218,23 @@ async fn pause(connection: &Connection) {
 
 /// PUBLISH bypasses the log, but is delivered after the connection's earlier writes. Replies with the number of receivers.
 pub(super) fn publish(cx: &Cx<'_>, sharded: bool, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
-    reply.count(publish_after(cx.node, cx.node.written_by(cx.connection), sharded, args));
+    reply.count(publish_after(cx.node, cx.node.written_by(cx.connection), 0, sharded, args));
     Ok(())
 }
 
 /// Publishes a message that follows these log indexes, and returns the number of receivers.
-pub(crate) fn publish_after(node: &Node, after: Vec<u64>, sharded: bool, args: &[&[u8]]) -> usize {
-    let (channel, message) = (args[1], args[2]);
-    let receivers = node.channels.deliver(channel, message, sharded);
-    node.replica.publish(&Publication {
-        after,
-        sharded,
-        channel: Bytes::copy_from_slice(channel),
-        message: Bytes::copy_from_slice(message),
-    });
-    receivers + node.channels.receivers_elsewhere(channel, sharded)
+/// On this node, the message also follows the first `events` events of the entry that is being applied.
+pub(crate) fn publish_after(
+    node: &Node,
+    after: Vec<u64>,
+    events: usize,
+    sharded: bool,
+    args: &[&[u8]],
+) -> usize {
+    let (channel, message) = (Bytes::copy_from_slice(args[1]), Bytes::copy_from_slice(args[2]));
+    let publication = Publication { after, sharded, channel, message };
+    node.replica.publish(&publication);
+    node.channels.deliver_behind(events, publication)
 }
 
 pub(super) fn list(

@@ -7,6 +7,8 @@ use std::collections::VecDeque;
 const PENDING_MAX: usize = 16 << 10;
 /// A read whose reply may be large is submitted only while fewer commands than this are in flight.
 pub(crate) const READS_PENDING_MAX: usize = 64;
+/// The same for a read whose reply is expected to be small. Another client can still enlarge its key.
+const SMALL_READS_PENDING_MAX: usize = 1024;
 /// The pipelining window is sized so that the replies in flight total about this much.
 const WINDOW_BYTES: usize = 16 << 20;
 
@@ -40,6 +42,10 @@ pub(crate) struct InFlight {
     has_filled_window: Cell<bool>,
     /// The estimated replies of the reads beyond [`READS_PENDING_MAX`].
     expected_bytes: Cell<usize>,
+    /// A write [may expand](super::replies::may_expand) a value, so no reply can be estimated.
+    pub(crate) may_expand: Cell<bool>,
+    /// A command that was in flight together with these has failed.
+    pub(crate) has_failure: Cell<bool>,
     /// A PUBLISH waits behind the writes.
     pub(crate) has_messages: Cell<bool>,
     /// A write may publish, or change who receives a message.
@@ -125,6 +131,8 @@ impl InFlight {
         if self.is_empty() {
             self.bytes.set(0);
             self.expected_bytes.set(0);
+            self.may_expand.set(false);
+            self.has_failure.set(false);
             self.has_messages.set(false);
             self.has_events.set(false);
             if self.has_filled_window.take() {
@@ -156,7 +164,9 @@ impl InFlight {
     /// a wrong estimate.
     pub(crate) fn expect_reply(&self, count: usize, bytes: usize) -> bool {
         let expected = self.expected_bytes.get().saturating_add(bytes);
-        let fits = self.len() + count < self.compound_window() && expected <= WINDOW_BYTES;
+        let fits = !self.may_expand.get()
+            && self.len() + count < self.compound_window().min(SMALL_READS_PENDING_MAX)
+            && expected <= WINDOW_BYTES;
         if fits {
             self.expected_bytes.set(expected);
         }

@@ -27,6 +27,7 @@ pub(crate) mod replies;
 mod slow_step;
 pub(crate) mod snapshot;
 mod traffic;
+pub(crate) mod wake;
 
 use std::cell::{Cell, RefCell};
 use std::pin::Pin;
@@ -39,7 +40,6 @@ use quorate_keyspace::command::Command;
 use quorate_keyspace::{BlockedId, CallContext, FinishedCommand, Meter, Reply, UnblockReason};
 use quorate_replica::{Backup, Client, ReplyFormat, TraceParent};
 use quorate_resp::Protocol;
-use tokio::sync::Notify;
 
 use crate::acl::{Access, AclEvent, Context};
 use crate::node::isolation::Disconnect;
@@ -81,7 +81,7 @@ pub struct Connection {
     pub(crate) since: Instant,
     pub(crate) protocol: Cell<Protocol>,
     /// Wakes the session when there is output or the connection must close.
-    pub(crate) wake: Notify,
+    pub(crate) wake: wake::Wake,
     pub(crate) closing: Cell<bool>,
     /// The connection closes after the reply that is buffered elsewhere.
     closes_after_reply: Cell<bool>,
@@ -147,7 +147,7 @@ impl Connection {
             access,
             since: now,
             protocol: Cell::new(Protocol::Resp2),
-            wake: Notify::new(),
+            wake: wake::Wake::default(),
             closing: Cell::new(false),
             closes_after_reply: Cell::new(false),
             quit: Cell::new(false),
@@ -352,6 +352,7 @@ impl Client for Connection {
         self.complete_reply(&mut out, start);
         drop(out);
         self.position.record_reply(self.in_flight.lane.get(), index);
+        self.in_flight.has_failure.update(|has| has || self.failed.get());
         self.in_flight.pop();
         if self.in_flight.is_empty() && self.closes_after_reply.get() {
             self.close();

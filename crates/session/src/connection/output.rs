@@ -259,9 +259,8 @@ pub(crate) async fn wait_for_event(
     connection: &Connection,
     mut decoder: Option<&mut Decoder>,
 ) -> io::Result<Option<usize>> {
-    let mut woken = pin!(connection.wake.notified());
     poll_fn(|cx| {
-        if woken.as_mut().poll(cx).is_ready() {
+        if connection.wake.poll(cx).is_ready() {
             return Poll::Ready(Ok(None));
         }
         let waiting = connection.output.writing.get();

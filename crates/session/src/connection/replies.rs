@@ -1,6 +1,6 @@
 //! The one way in which a reply or a push for a connection is produced, and the memory that it may take (R203).
 
-use quorate_keyspace::command::{Categories, Command, Flags, Props};
+use quorate_keyspace::command::{Categories, Command, Flags, Nested, Props};
 use quorate_keyspace::{Reply, ReplyKind, ReplyMemory, Reservation};
 
 use super::{Connection, OUTPUT_BYTES_MAX, ReplyMode};
@@ -22,6 +22,14 @@ pub(crate) fn is_quick(command: &Command, args: &[&[u8]]) -> bool {
 #[inline]
 pub(crate) fn is_compound(command: &Command) -> bool {
     command.categories.contains(Categories::SCRIPTING) || command.has(Props::LARGE_REPLY)
+}
+
+/// Whether a command on the write path can make a value larger than its arguments.
+#[inline]
+pub(crate) fn may_expand(command: &Command) -> bool {
+    command.has(Props::STORES_MUCH)
+        || command.nested == Nested::Once
+        || command.flags.contains(Flags::WRITE) && command.keys.len() != 1
 }
 
 /// The errors that a script returns after it has run.

@@ -16,7 +16,7 @@ use quorate_replica::{Args, EncodedCommands};
 use quorate_resp::{Decoder, Split, split_request};
 
 use super::State;
-use crate::connection::replies::{is_compound, is_quick};
+use crate::connection::replies::{is_compound, is_quick, may_expand};
 use crate::connection::{Lane, READS_PENDING_MAX, ReplyMode};
 use crate::node::routes::Routes;
 
@@ -97,6 +97,7 @@ pub(crate) struct Run {
     last_name: &'static str,
     has_scripts: bool,
     has_compound: bool,
+    may_expand: bool,
     /// The number of [quick](is_quick) reads at its start.
     quick: usize,
     encoded: EncodedCommands,
@@ -124,7 +125,7 @@ impl Run {
         mut admits_read: impl FnMut(&Self, &Command, &[&[u8]]) -> bool,
     ) {
         (self.kind, self.count, self.bytes, self.needs_input, self.has_scripts) = (None, 0, 0, false, false);
-        (self.has_compound, self.quick) = (false, 0);
+        (self.has_compound, self.may_expand, self.quick) = (false, false, 0);
         self.encoded.clear();
         let mut args = Args::new();
         while self.bytes < RUN_BYTES_MAX {
@@ -144,7 +145,8 @@ impl Run {
                 (None | Some(Kind::Write), Kind::Write) => in_flight < window.size,
                 (Some(Kind::Write), Kind::Read) => {
                     in_flight < window.size
-                        && (in_flight < READS_PENDING_MAX || admits_read(self, command, &args))
+                        && (in_flight < READS_PENDING_MAX
+                            || !self.may_expand && admits_read(self, command, &args))
                 }
                 // All replies then share one write to the socket, and a follower needs no read index.
                 (Some(Kind::Read), Kind::Write) => {
@@ -163,7 +165,10 @@ impl Run {
                 self.has_scripts |= command.categories.contains(Categories::SCRIPTING);
             }
             match kind {
-                Kind::Write => self.encoded.write(rules.user, rules.db, &args),
+                Kind::Write => {
+                    self.encoded.write(rules.user, rules.db, &args);
+                    self.may_expand |= may_expand(command);
+                }
                 Kind::Read => {
                     self.encoded.read(rules.db, &args);
                     self.quick += usize::from(self.quick == self.count && is_quick(command, &args));
@@ -282,6 +287,7 @@ impl State {
             return false;
         }
         c.in_flight.add_run(Lane::Writes, run.count, run.bytes);
+        c.in_flight.may_expand.update(|may| may || run.may_expand);
         if run.has_compound {
             c.in_flight.fills_compound_window();
         }

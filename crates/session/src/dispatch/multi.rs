@@ -12,6 +12,7 @@ use super::{Dispatch, State, authenticates, owned, parse_db};
 use crate::commands;
 use crate::commands::multi::{QUEUED_BYTES_MAX, QUEUED_MAX, Queue, Report, Watches};
 use crate::commands::pubsub::replies_with_pushes;
+use crate::connection::replies::may_expand;
 use crate::connection::{Connection, LARGE_BYTES, Lane};
 use crate::node::Node;
 use crate::pubsub::channels::{Channels, LOGGED_NAMES_MAX};
@@ -155,6 +156,8 @@ impl State {
         }
         queue.writes |= writes;
         queue.needs_log |= needs_log;
+        queue.may_expand |= may_expand(command);
+        queue.has_scripts |= command.writing_script().is_some();
         queue.administers |= command.flags.contains(Flags::ADMIN);
         queue.shard_set = queue.shard_set.union(self.node.shards.shard_set(command, args));
         if publishes {
@@ -219,6 +222,8 @@ impl State {
         });
         if !c.in_flight.is_empty() && (c.watched.get() > 0 || c.in_flight.lane.get() != lane || !stays)
             || has_events && c.in_flight.has_messages.get()
+            || self.queue.as_ref().is_some_and(|queue| queue.has_scripts)
+                && self.script_could_overtake_message()
         {
             return Dispatch::WhenIdle;
         }
@@ -264,6 +269,7 @@ impl State {
             return Dispatch::Done;
         }
         self.enter(Lane::Writes, shard);
+        c.in_flight.may_expand.update(|may| may || queue.may_expand);
         c.in_flight.has_events.update(|has| has || has_events);
         if queue.tracks {
             // CLIENT CACHING and CLIENT TRACKING in the transaction may cover only some steps. Tracking extra keys is harmless.

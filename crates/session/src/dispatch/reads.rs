@@ -32,7 +32,7 @@ impl State {
     pub(super) fn try_inline_read(&self, command: &Command, args: &[&[u8]], shard: usize) -> bool {
         let (c, shards) = (&self.connection, &self.node.shards);
         let read = |k: &Keyspace, now_ms, seed| {
-            if (shards.is_multi_shard() || is_divided(k)) && k.cannot_serve_read(args) {
+            if (shards.is_multi_shard() || k.is_divided()) && k.cannot_serve_read(args) {
                 return 0;
             }
             c.in_flight.route(Lane::Reads, shard);
@@ -61,7 +61,7 @@ impl State {
                 self.inline_bytes.get() < 2 * INLINE_STEP_BYTES
                     && self.execute_inline(k, args, now_ms, Random::for_command(seed, *n as u64, 0))
             });
-            if is_divided(k) { 0 } else { executed.count() }
+            if k.is_divided() { 0 } else { executed.count() }
         })
     }
 
@@ -80,9 +80,13 @@ impl State {
 
     /// Whether a command can be part of a script or transaction on the read path.
     pub(super) fn only_reads(&self, command: &Command, args: &[&[u8]]) -> bool {
+        // The leader chooses what to evict, and learns of a follower's accesses only through the log.
+        let hides_access =
+            || self.node.replica.with_keyspace(|k| k.policy().tracks_access()) && !self.node.leads();
         !command.flags.contains(Flags::WRITE)
             && !self.node.shards.is_multi_shard()
             && self.node.replica.with_keyspace(|k| k.only_reads(command, args))
+            && !hides_access()
     }
 
     /// Sends a script that cannot write down the read path.
@@ -105,23 +109,20 @@ impl State {
             return true;
         }
         let keys = command.key_positions(args).unwrap_or_default();
-        if keys.is_empty() && !command.flags.contains(Flags::FAST) || command.has(Props::KEY_PATTERNS) {
+        // A random sample with a count may repeat its elements.
+        let is_unbounded =
+            keys.is_empty() || args.len() > 2 && command.tips.contains(&"nondeterministic_output");
+        if is_unbounded && !command.flags.contains(Flags::FAST) || command.has(Props::KEY_PATTERNS) {
             return false;
         }
         // Each key may have received everything that is in flight.
         let written = c.in_flight.bytes() + bytes;
         let estimate = |key: &[u8]| {
             shards.opened().get(shards.of(key))?.with_keyspace(|k| {
-                (!k.is_metadata_only())
-                    .then(|| written + k.reply_estimate(c.db.get(), key, command, args.len()))
+                (!k.is_metadata_only()).then(|| written + k.reply_estimate(c.db.get(), key, command, args))
             })
         };
         let expected: Option<usize> = keys.iter().map(|at| estimate(args[*at])).sum();
         expected.is_some_and(|expected| c.in_flight.expect_reply(count, expected))
     }
-}
-
-/// Whether a key may be locked, or belong to another log.
-fn is_divided(keyspace: &Keyspace) -> bool {
-    keyspace.slot_map().is_some() || keyspace.has_txn_locks() || keyspace.is_metadata_only()
 }

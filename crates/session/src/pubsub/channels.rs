@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use quorate_keyspace::glob::{self, TooComplex};
 use quorate_keyspace::{CommandError, Interest, NotifyFlags, Reply, ShardFilter};
-use quorate_replica::ClusterSubscribers;
+use quorate_replica::{ClusterSubscribers, Publication};
 use quorate_resp::Protocol;
 use smallvec::SmallVec;
 use tokio::sync::Notify;
@@ -106,6 +106,8 @@ pub(crate) struct Channels {
     interest: Rc<Cell<Interest>>,
     /// The size of the messages that wait behind the writes of their connections.
     pub(crate) waiting_bytes: Cell<usize>,
+    /// Such messages that follow events of the entry that is being applied, each with the number of those events.
+    pub(super) behind_events: RefCell<VecDeque<(usize, Publication)>>,
     /// The memory quota that subscriptions are charged to.
     pub(crate) quota: Rc<Quota>,
     orphaned: RefCell<VecDeque<Orphaned>>,
@@ -147,6 +149,7 @@ impl Channels {
             names: Cell::new(0),
             expected: Cell::new(0),
             waiting_bytes: Cell::new(0),
+            behind_events: RefCell::default(),
             interest: Rc::default(),
             quota,
             orphaned: RefCell::default(),
@@ -422,6 +425,20 @@ impl Channels {
     /// Delivers a message to the local subscribers, and returns their number.
     pub(crate) fn deliver(&self, channel: &[u8], message: &[u8], sharded: bool) -> usize {
         self.deliver_filtered(channel, message, sharded, |_| true, |_| true)
+    }
+
+    /// Delivers a message after this many events of the current entry. Returns the number of its receivers on all nodes.
+    pub(crate) fn deliver_behind(&self, events: usize, publication: Publication) -> usize {
+        let Publication { channel, message, sharded, .. } = &publication;
+        if events == 0 {
+            return self.deliver(channel, message, *sharded) + self.receivers_elsewhere(channel, *sharded);
+        }
+        let receivers = match sharded {
+            true => self.subscribers(SubscriptionKind::Shard, channel),
+            false => self.subscribers(SubscriptionKind::Channel, channel) + self.patterns_of(channel),
+        };
+        self.behind_events.borrow_mut().push_back((events, publication));
+        receivers
     }
 
     /// Delivers a message, limited to the patterns that `is_meant` selects and the connections that `receives` selects.

@@ -15,7 +15,7 @@ pub(crate) fn event_sink(channels: Rc<Channels>, tracking: Rc<Tracking>) -> Even
     let listeners = channels.clone();
     let takes_time = Rc::new(move |channel_len| listeners.is_match_slow(channel_len));
     let on_events = Rc::new(move |events: &[KeyspaceEvent], authors: &[u64]| {
-        for item in events {
+        for (item, count) in events.iter().zip(1..) {
             match item {
                 KeyspaceEvent::Message { channel, message, sharded } => {
                     channels.deliver(channel, message, *sharded);
@@ -29,6 +29,10 @@ pub(crate) fn event_sink(channels: Rc<Channels>, tracking: Rc<Tracking>) -> Even
                     tracking.changed(key, by.and_then(|n| authors.get(n)).copied(), *at);
                 }
                 KeyspaceEvent::AnyChanged => tracking.all_changed(),
+            }
+            let is_due = |(before, _): &mut (usize, _)| *before <= count || count == events.len();
+            while let Some((_, due)) = channels.behind_events.borrow_mut().pop_front_if(is_due) {
+                channels.deliver(&due.channel, &due.message, due.sharded);
             }
         }
         tracking.broadcast();

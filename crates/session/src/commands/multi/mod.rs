@@ -39,6 +39,10 @@ pub(crate) struct Queue {
     pub(crate) needs_log: bool,
     /// Whether a command in it may change the users or the parameters.
     pub(crate) administers: bool,
+    /// A command may store more than its arguments.
+    pub(crate) may_expand: bool,
+    /// A command is a script that can write.
+    pub(crate) has_scripts: bool,
     /// If a command may publish: the arguments that may be channel names.
     pub(crate) publishes: Option<Vec<Vec<u8>>>,
     /// The subscriptions that the transaction makes.
