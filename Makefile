@@ -39,7 +39,7 @@ RELEASES := 9da9938 e05e00e b60eeed
 RELEASED := $(lastword $(RELEASES))
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
-.PHONY: demo build tuning check test test-all programs test-programs lint style clippy doc deny advisories quick unit e2e sharded release-e2e failover small transfer \
+.PHONY: demo build optimized tuning check test test-all programs test-programs lint style clippy doc deny advisories quick unit e2e sharded release-e2e failover small transfer \
 	sharded-shared sharded-separate upgrade upgrades golden bench tools sim operator soak storms few-seeds operator-groups operator-seeds operator-bugs instructions fuzzers fuzz coverage
 
 demo: ## start a cluster, kill its leader under load, and check that no write was lost
@@ -48,6 +48,9 @@ demo: ## start a cluster, kill its leader under load, and check that no write wa
 
 build: ## the release binary, for users and benchmarks
 	cargo build --release --locked -p quorate
+
+optimized: ## target/optimized/quorate: the release binary with profile-guided optimization, for packages (needs LLVM)
+	LLVM=$(LLVM) ./deploy/optimize
 
 tuning: ## target/tuning/quorate: nearly as fast as the release binary, and compiled incrementally
 	cargo build --profile tuning --locked -p quorate
