@@ -5,7 +5,7 @@ from contextlib import ExitStack
 
 import pytest
 from cluster import NO_FAILOVER, Cluster, eventually
-from resp_client import ErrorReply, encode
+from resp_client import ErrorReply, as_map, encode
 
 SETTINGS = [*NO_FAILOVER, "shards=1"]
 CALL = "return redis.call(unpack(ARGV))"
@@ -225,6 +225,43 @@ def test_a_message_follows_that_of_another_clients_earlier_transaction(node):
             messages = [subscriber.receive()[2] for _ in range(2)]
             assert receivers >= 1
             assert later < earlier or messages == [b"first", b"second"]
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+def test_messages_keep_their_place_among_notifications(shared, node, is_remote):
+    home, channel = shared.others(node)[0] if is_remote else node, f"mixed:{node.port}:{is_remote}"
+    node.call("CONFIG", "SET", "notify-keyspace-events", "E$")
+    try:
+        with node.connect() as publisher, home.connect() as subscriber:
+            subscriber.pipeline([("SUBSCRIBE", "__keyevent@0__:set"), ("SUBSCRIBE", channel)])
+            eventually(lambda: node.call("PUBSUB", "NUMSUB", channel)[1], "the subscriber is known")
+            before = entries(node)
+            publisher.pipeline([command for n in range(0, 200, 2) for command in (("SET", n, 1), ("PUBLISH", channel, n + 1))])
+            seen = [int(subscriber.receive()[2]) for _ in range(200)]
+            assert all(seen.index(n) < seen.index(n + 1) for n in range(0, 200, 2))
+            assert is_remote or seen == list(range(200)) and entries(node) - before <= 20
+    finally:
+        node.call("CONFIG", "SET", "notify-keyspace-events", "")
+
+
+@pytest.mark.parametrize("mode", [(), ("BCAST",)])
+def test_a_message_follows_the_invalidation_of_an_earlier_write(node, mode):
+    with node.connect() as publisher, node.connect() as subscriber, node.connect() as cache:
+        cache.pipeline([("CLIENT", "TRACKING", "ON", "REDIRECT", subscriber.call("CLIENT", "ID"), *mode), ("MGET", *range(100))])
+        subscriber.pipeline([("SUBSCRIBE", "__redis__:invalidate"), ("SUBSCRIBE", "reload")])
+        before = entries(node)
+        publisher.pipeline([command for n in range(100) for command in (("SET", n, 1), ("PUBLISH", "reload", n))])
+        assert [subscriber.receive()[2] for _ in range(200)] == [push for n in range(100) for push in ([b"%d" % n], b"%d" % n)]
+        assert entries(node) - before <= 20
+
+
+def test_a_queued_message_needs_its_permission_when_it_is_published(node):
+    node.call("ACL", "SETUSER", "revoked", "on", "nopass", "+@all", "~*", "&*")
+    with node.connect() as connection:
+        connection.pipeline([("AUTH", "revoked", "any"), ("ACL", "LOG", "RESET")])
+        assert "NOPERM" in str(connection.pipeline([("ACL", "SETUSER", "revoked", "resetchannels"), ("PUBLISH", "secret", "m")])[-1])
+        assert [as_map(entry)["object"] for entry in connection.call("ACL", "LOG")] == ["secret"]
+    node.call("ACL", "DELUSER", "revoked")
 
 
 def test_no_message_follows_a_write_without_a_quorum(make_cluster):

@@ -355,3 +355,18 @@ def test_a_separate_copy_of_a_region_does_not_write_to_the_group(region, make_cl
     with pytest.raises(ErrorReply):
         node.call("DEL", "home:order", timeout=60)
     assert east.call("GET", "home:order") == b"paid"
+
+
+def test_requests_that_cannot_write_take_no_entry_in_any_region(region):
+    east, west = region("east"), region("west")
+    group(east, west)
+    script = "#!lua flags=no-writes\nreturn {redis.call('get', ARGV[1])}"
+    with west.connect() as connection:
+        for key in ("shared", "home:k"):
+            connection.call("SET", key, "v")
+            merge(east, west)
+            for request in ([("MULTI",), ("GET", key), ("EXEC",)], [("EVAL", script, 1, key, key)]):
+                before = east.digest()[0] + west.digest()[0]
+                assert [connection.pipeline(request)[-1] for _ in range(100)] == [[b"v"]] * 100
+                assert east.digest()[0] + west.digest()[0] - before <= 50
+        refused(connection, "CROSSREGION", "EVAL", script, 0, "home:k")

@@ -49,6 +49,8 @@ bugs! {
     PublishOvertakesWrite,
     /// A transaction or script that only reads runs without a read index (R4).
     ReadOnlyRequestIsStale,
+    /// A transaction or script that only reads ignores the locks of cross-shard transactions (R41).
+    ReadOnlyRequestIgnoresLock,
     /// A transaction that only reads ignores its watched keys (R16).
     ReadOnlyTransactionIgnoresWatch,
     /// A transaction that only reads sees keys that have expired by the leader's clock (R2).

@@ -67,7 +67,7 @@ pub trait Client {
 
     /// Like [`Self::postpone`], and discards what has been written.
     fn discard_reply(&self) {
-        unreachable!("only a connection sends a script or a transaction down the read path");
+        unreachable!("this client sends no script or transaction down the read path");
     }
 
     /// Accepts the reply just written for a read, and returns its length in bytes. Returns `None` if there is no memory for it: the reply

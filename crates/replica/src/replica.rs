@@ -769,6 +769,12 @@ impl Replica {
         f(&self.shared.inner.borrow().keyspace)
     }
 
+    /// The applied index. `None` within an [`OrderedCallback`] of this replica, which gets the index as an argument.
+    #[must_use]
+    pub fn try_index(&self) -> Option<u64> {
+        self.shared.inner.try_borrow().ok().map(|inner| inner.keyspace.index())
+    }
+
     /// Like `with_keyspace`, but on the executor, for an `f` that may be slow.
     pub async fn with_keyspace_on_executor<R: 'static>(&self, f: impl FnOnce(&Keyspace) -> R + 'static) -> R {
         let this = self.clone();

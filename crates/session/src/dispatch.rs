@@ -38,9 +38,7 @@ use std::sync::Arc;
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::acl::Denied;
 use quorate_keyspace::command::admission::{DEBUG_NOT_ALLOWED, Refusal, Route};
-use quorate_keyspace::command::{
-    self, Command, Control, Flags, Handler, Nested, Props, control_of, has_props,
-};
+use quorate_keyspace::command::{self, Command, Control, Flags, Handler, Props, control_of, has_props};
 use quorate_keyspace::{CallContext, CommandError, FinishedCommand, Keyspace, Meter, Reply, ShardSet};
 use quorate_replica::{Client, Failure, Replica, Transaction};
 
@@ -494,14 +492,13 @@ impl State {
     fn write(&self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
         let is_large = args.iter().map(|arg| arg.len()).sum::<usize>() >= LARGE_BYTES;
         let in_flight = &self.connection.in_flight;
-        if !is_large && !in_flight.has_writes() && self.only_reads(command, args) {
-            return self.read_script(args);
+        if !is_large && !in_flight.has_writes() && self.is_read_only_script(command, args) {
+            return self.read_script(command, args);
         }
         let may_publish = !is_large && self.may_publish(command, args);
         let has_events = is_large || may_publish || command.flags.contains(Flags::ADMIN);
-        let may_run_script = || command.writing_script().is_some() || command.nested == Nested::Once;
         if has_events && in_flight.has_messages.get()
-            || self.script_could_overtake_message() && may_run_script()
+            || self.script_could_overtake_message() && publish::may_run_script(command)
         {
             return Dispatch::WhenIdle;
         }
@@ -545,7 +542,14 @@ impl State {
             ShardSet::Several if !self.connection.in_flight.is_empty() => Err(Dispatch::WhenIdle),
             ShardSet::Several => {
                 self.connection.begin_exclusive();
-                cross_shard::command(self.node.clone(), self.connection.clone(), command, args);
+                let is_read_only_script = self.is_read_only_script(command, args);
+                cross_shard::command(
+                    self.node.clone(),
+                    self.connection.clone(),
+                    command,
+                    args,
+                    is_read_only_script,
+                );
                 Err(Dispatch::Done)
             }
         }
@@ -716,7 +720,7 @@ impl State {
     /// Writes a local reply in order, after the replies to the commands in flight.
     fn reply_in_order(&self, mut run: impl FnMut(&Keyspace, &mut Reply<'_>) + 'static) {
         let (c, current) = (self.connection.clone(), self.current.clone());
-        let mut run = move |k: &Keyspace, reply: &mut Reply<'_>| {
+        let mut run = move |k: &Keyspace, _: u64, reply: &mut Reply<'_>| {
             let begun = reply.begin();
             run(k, reply);
             match &current {
@@ -731,7 +735,7 @@ impl State {
             }
         };
         if c.in_flight.is_empty() {
-            return self.node.replica.with_keyspace(|k| c.reply(&mut |reply| run(k, reply)));
+            return self.node.replica.with_keyspace(|k| c.reply(&mut |reply| run(k, k.index(), reply)));
         }
         if self.gathered() > 0 {
             return self.gather_reply(Box::new(run));
@@ -742,9 +746,9 @@ impl State {
     }
 
     /// Queues a local reply behind the commands in a lane. The caller has counted it with [`Self::enter`].
-    fn reply_in_lane(&self, lane: Lane, mut run: impl FnMut(&Keyspace, &mut Reply<'_>) + 'static) {
+    fn reply_in_lane(&self, lane: Lane, mut run: impl FnMut(&Keyspace, u64, &mut Reply<'_>) + 'static) {
         let (c, id) = (self.connection.clone(), self.connection.id);
-        let f = Box::new(move |k: &Keyspace, index| c.write_reply(index, &mut |reply| run(k, reply)));
+        let f = Box::new(move |k: &Keyspace, index| c.write_reply(index, &mut |reply| run(k, index, reply)));
         match lane {
             Lane::Writes => self.replica().local_behind_writes(id, f),
             Lane::Reads => self.replica().local(id, f),

@@ -194,7 +194,9 @@ fn bugs_of_lost_groups_are_caught() {
 #[test]
 fn bugs_of_groups_and_forced_recovery_are_caught() {
     prove(scale_out::SCENARIOS, |bug| match bug {
-        Bug::ForwardedReadSkipsReadIndex | Bug::ForwardedReadIgnoresLock => Promise::Linearizable,
+        Bug::ForwardedReadSkipsReadIndex
+        | Bug::ForwardedReadIgnoresLock
+        | Bug::ReadOnlyRequestIgnoresLock => Promise::Linearizable,
         Bug::PipelineRunsOverlap | Bug::PipelineOutlivesFailure => Promise::ProgramOrder,
         Bug::PreparedRunOutOfOrder | Bug::CommitBeforeAllPrepared => Promise::ProgramOrder,
         Bug::SharedLockIgnored | Bug::SharedLockIgnoresExclusive => Promise::ProgramOrder,

@@ -72,11 +72,13 @@ pub fn spawn_tasks(node: &Rc<Gateway>) {
 /// Executes a batch of commands atomically. Each command gets its own reply.
 pub fn execute_batch(node: Rc<Gateway>, client: Rc<dyn Client>, commands: BatchBuilder, are_reads: bool) {
     let request = Request::new(node, client, commands.finish_alone(), Vec::new());
-    spawn_local(async move {
-        if !are_reads || !matches!(read::run(&request).await, read::ReadResult::Replied) {
-            execute::run(request).await;
-        }
-    });
+    spawn_local(run(request, are_reads));
+}
+
+async fn run(request: Rc<Request>, only_reads: bool) {
+    if !only_reads || !matches!(read::run(&request).await, read::ReadResult::Replied) {
+        execute::run(request).await;
+    }
 }
 
 /// Executes a command that `shard` has rerouted, in the right shard or across shards. Then resumes the commands pipelined behind it.
@@ -100,8 +102,8 @@ pub async fn execute_rerouted(node: Rc<Gateway>, shard: usize, rerouted: Reroute
     }
 }
 
-/// Executes a MULTI/EXEC transaction of `user` that touches several shards.
-pub async fn exec(node: Rc<Gateway>, client: Rc<dyn Client>, user: u64, transaction: Transaction) {
-    let (payload, locals) = transaction.into_payload(user).await;
-    execute::run(Request::new(node, client, payload, locals)).await;
+/// Executes a MULTI/EXEC transaction that touches several shards. One that only reads first tries without locks.
+pub async fn exec(node: Rc<Gateway>, client: Rc<dyn Client>, transaction: Transaction, only_reads: bool) {
+    let (payload, locals) = transaction.into_payload(client.user()).await;
+    run(Request::new(node, client, payload, locals), only_reads).await;
 }

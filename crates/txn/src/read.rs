@@ -10,7 +10,8 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use quorate_env::{Instant, clock};
 use quorate_keyspace::acl::NODE_USER;
-use quorate_keyspace::command::{Props, resolve};
+use quorate_keyspace::batch::Watch;
+use quorate_keyspace::command::{Command, Props, lookup, resolve};
 use quorate_keyspace::{BlockedCommand, CommandError, Element, Keyspace, ShardSet};
 use quorate_replica::{Failure, Replica, WatchToken};
 
@@ -20,6 +21,8 @@ use crate::two_phase_commit::error_of;
 
 /// Optimistic attempts before a read falls back to locking.
 const ATTEMPTS: usize = 3;
+/// The most pairs of a key and a database that a read records for scripts and transactions. It does so in the event loop (R20).
+const VERSIONS_MAX: usize = 32 << 10;
 /// How often to check whether a lock has been released.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -75,12 +78,46 @@ pub(crate) fn is_blocking_read(request: &Request) -> bool {
     })
 }
 
-/// Tries to execute read-only commands without locks.
+/// Whether an element is a script or a transaction.
+fn is_compound(element: &Element<'_>) -> bool {
+    match element {
+        Element::Command { args, .. } => lookup(args[0]).is_some_and(Command::is_script),
+        Element::Transaction { .. } => true,
+    }
+}
+
+/// Whether a script or a transaction can run with the scripts of the shard `base`, and its watched keys are unchanged.
+fn runs_without_locks(node: &Gateway, base: usize, element: &Element<'_>) -> bool {
+    let shards = node.shards.opened();
+    let only_reads_keys = |args: &[&[u8]]| {
+        resolve(args).is_ok_and(|command| {
+            shards[base].with_keyspace(|k| k.only_reads(command, args))
+                && (!command.keys.is_empty() || node.shards.shard_set(command, args) == ShardSet::Anywhere)
+        })
+    };
+    let is_broken = |w: &Watch<'_>| {
+        shards[node.shards.of(w.key)]
+            .with_keyspace(|k| k.watch_broken(w.db, w.key, w.as_of_version, w.existed))
+    };
+    element.lines().all(only_reads_keys)
+        && !matches!(element, Element::Transaction { watches, .. } if watches.iter().any(is_broken))
+}
+
+/// Tries to execute read-only commands, scripts or a transaction without locks.
 pub(crate) async fn run(request: &Rc<Request>) -> ReadResult {
     let (node, mut keys) = (&request.node, Vec::new());
     for element in request.elements() {
-        let Element::Command { db, .. } = element else { return ReadResult::NeedsLocks };
-        keys.extend(element.keys().map(|key| (db, Rc::from(key))));
+        let dbs = match element {
+            Element::Command { db, .. } if !is_compound(&element) => db..db + 1,
+            // A script can select any database.
+            _ => 0..node.replica.with_keyspace(Keyspace::databases),
+        };
+        for key in element.keys().chain(element.watched()).map(Rc::<[u8]>::from) {
+            if dbs.len() > 1 && keys.len() + dbs.len() > VERSIONS_MAX {
+                return ReadResult::NeedsLocks;
+            }
+            keys.extend(dbs.clone().map(|db| (db, key.clone())));
+        }
     }
     let dbs: BTreeSet<usize> = keys.iter().map(|(db, _)| *db).collect();
     if dbs.is_empty() {
@@ -115,6 +152,7 @@ pub(crate) async fn run(request: &Rc<Request>) -> ReadResult {
                 return ReadResult::Blocks(waits);
             }
             Ok(Some(_)) => {}
+            Err(missing) if dbs.len() > 1 && missing.len() * dbs.len() > VERSIONS_MAX => break,
             Err(missing) => {
                 keys.extend(missing.iter().flat_map(|key| dbs.iter().map(|db| (*db, key[..].into()))))
             }
@@ -134,7 +172,15 @@ fn try_reply(
         (ShardSet::One(shard), Element::Command { db, args, .. }) => Some((shard, db, args)),
         _ => None,
     };
+    if !request
+        .elements()
+        .filter(is_compound)
+        .all(|element| runs_without_locks(node, seen[0].shard, &element))
+    {
+        return Err(Vec::new());
+    }
     if !is_blocking_read(request)
+        && !request.elements().any(|element| is_compound(&element))
         && let Some(reads) = request.elements().map(alone).collect::<Option<Vec<_>>>()
     {
         node.restart_timer();

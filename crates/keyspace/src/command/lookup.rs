@@ -148,7 +148,18 @@ pub fn named(args: &[&[u8]]) -> Option<&'static Command> {
     }
 }
 
-fn check(mut command: &'static Command, args: &[&[u8]]) -> Result<&'static Command, CommandError> {
+#[inline(always)]
+fn check(command: &'static Command, args: &[&[u8]]) -> Result<&'static Command, CommandError> {
+    if command.subcommands.is_empty() && command.accepts_arg_count(args.len()) {
+        return Ok(command);
+    }
+    check_with_subcommands(command, args)
+}
+
+fn check_with_subcommands(
+    mut command: &'static Command,
+    args: &[&[u8]],
+) -> Result<&'static Command, CommandError> {
     if let (true, Some(word)) = (command.has(Props::DEBUG), args.get(1)) {
         let found = subcommand(command, word).filter(|command| command.accepts_arg_count(args.len()));
         return found.ok_or_else(|| debug::bad_subcommand(word));

@@ -29,12 +29,29 @@ impl Keyspace {
     /// Whether [`Self::read_element`] can probably execute a command line, alone or in a transaction.
     #[must_use]
     pub fn only_reads(&self, command: &Command, args: &[&[u8]]) -> bool {
-        self.has_all_keys() && (is_plain_read(command) || self.read_only_script(command, args).is_some())
+        self.has_current_keys() && (is_plain_read(command) || self.read_only_script(command, args).is_some())
     }
 
-    /// Whether no key is locked, or belongs to another log or region.
-    fn has_all_keys(&self) -> bool {
-        !self.is_divided() && self.regions().is_none()
+    /// Whether this node stores the keys of this log, and none waits for a rebuild of its region.
+    fn has_current_keys(&self) -> bool {
+        !self.is_metadata_only() && !self.regions().is_some_and(|regions| regions.hides_outdated_keys())
+    }
+
+    /// Whether a command needs a key that is locked, or belongs to another log.
+    pub(crate) fn needs_unavailable_keys(&self, command: &Command, args: &[&[u8]]) -> bool {
+        self.has_txn_locks()
+            && self.needs_locked_keys(command, args)
+            && !is_injected(Bug::ReadOnlyRequestIgnoresLock)
+            || self.needs_other_shards(command, args)
+    }
+
+    /// Whether this log can tell now if a watched key has changed.
+    fn decides_watch(&self, key: &[u8]) -> bool {
+        self.owns(key)
+            && !self.is_key_locked(key)
+            && self.placement().is_none_or(|placement| {
+                placement.refusal(placement.scope_of_key(key, false), Route::Transaction).is_none()
+            })
     }
 
     /// Whether a key may be locked, or belong to another log.
@@ -44,7 +61,8 @@ impl Keyspace {
     }
 
     /// Executes a script or a transaction at the leader's time `now_ms`, and returns what it has logged. With `None`, the caller must
-    /// discard the reply and send the element through the log: it may write, or depends on a key that has expired since the last entry (R2).
+    /// discard the reply and send the element through the log: it may write, or depends on a key that is locked, is elsewhere, or has
+    /// expired since the last entry (R2).
     pub fn read_element(
         &self,
         element: &Element<'_>,
@@ -57,7 +75,7 @@ impl Keyspace {
         let reader = Reader { keyspace: self, user: *user, db: 0, now_ms, seed };
         let mut lines = LogBuffer::default();
         match element {
-            _ if !self.has_all_keys() => return None,
+            _ if !self.has_current_keys() => return None,
             Element::Command { db, args, .. } => {
                 let reader = Reader { db: *db, ..reader };
                 let command = reader.admit(Route::Direct, args)?;
@@ -108,7 +126,7 @@ impl Reader<'_> {
         let next_ms = keyspace.databases.get(db)?.first_expiry_after(keyspace.time_ms());
         let expires = next_ms.is_some_and(|ms| is_past(ms, now_ms))
             && command.key_positions(args).unwrap_or_default().iter().any(|at| self.expires(db, args[*at]));
-        (!expires).then_some(command)
+        (!expires && !keyspace.needs_unavailable_keys(command, args)).then_some(command)
     }
 
     /// Whether a key or one of its members has expired since the last entry.
@@ -150,7 +168,8 @@ impl Reader<'_> {
             let reader = Self { db: *db, seed: Random::for_command(self.seed, n, 0), ..self };
             reads.push((reader, reader.admit(Route::Transaction, args)?, &args[..]));
         }
-        if watches.iter().any(|watch| self.expires(watch.db, watch.key)) {
+        if watches.iter().any(|watch| self.expires(watch.db, watch.key) || !keyspace.decides_watch(watch.key))
+        {
             return None;
         }
         let is_aborted =

@@ -28,7 +28,7 @@ fn is_outdated(history: &KeyHistory) -> bool {
 }
 
 impl Regions {
-    fn hides_outdated_keys(&self) -> bool {
+    pub(crate) fn hides_outdated_keys(&self) -> bool {
         self.installing.is_some() && !is_injected(Bug::OutdatedKeyIsServed)
     }
 }

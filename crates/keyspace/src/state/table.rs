@@ -176,7 +176,7 @@ impl Table {
     /// The record of `key`, whose hash is `hash`.
     #[must_use]
     pub(crate) fn get(&self, hash: u64, key: &[u8]) -> Option<&Record> {
-        self.find(hash, key).map(|place| self.at(place))
+        self.segment(self.segment_id(hash)).search(hash, key).map(|(_, record)| record)
     }
 
     /// The record at `place`.
@@ -454,10 +454,17 @@ impl Segment {
 
     /// The position of the entry of `key`.
     fn position(&self, hash: u64, key: &[u8]) -> Option<usize> {
+        self.search(hash, key).map(|(i, _)| i)
+    }
+
+    /// The same, with its record.
+    #[inline(always)]
+    fn search(&self, hash: u64, key: &[u8]) -> Option<(usize, &Record)> {
         let mut i = self.lower_bound(hash);
         while self.has_hash(i, hash) {
-            if self.record(self.entries[i]).key.as_bytes() == key {
-                return Some(i);
+            let record = self.record(self.entries[i]);
+            if record.key.as_bytes() == key {
+                return Some((i, record));
             }
             i += 1;
         }

@@ -1,10 +1,10 @@
-//! Starts commands and transactions that touch several shards.
+//! Starts commands that touch several shards.
 
 use std::rc::Rc;
 
 use quorate_keyspace::batch::BatchBuilder;
 use quorate_keyspace::command::{Command, Handler};
-use quorate_replica::{Client as _, Transaction};
+use quorate_replica::Client as _;
 use quorate_txn::execute_batch;
 use tokio::task::spawn_local;
 
@@ -13,7 +13,13 @@ use crate::connection::Connection;
 use crate::node::Node;
 
 /// Starts a command that touches several shards. The caller has called [`Connection::begin_exclusive`].
-pub(crate) fn command(node: Rc<Node>, connection: Rc<Connection>, command: &'static Command, args: &[&[u8]]) {
+pub(crate) fn command(
+    node: Rc<Node>,
+    connection: Rc<Connection>,
+    command: &'static Command,
+    args: &[&[u8]],
+    is_read_only_script: bool,
+) {
     if all_shards::handles(command) {
         spawn_local(all_shards::execute(
             node,
@@ -23,14 +29,9 @@ pub(crate) fn command(node: Rc<Node>, connection: Rc<Connection>, command: &'sta
         ));
         return;
     }
-    let is_read = matches!(command.handler, Handler::Read(_) | Handler::ReadOrBlock { .. });
+    let is_read =
+        is_read_only_script || matches!(command.handler, Handler::Read(_) | Handler::ReadOrBlock { .. });
     let mut batch = BatchBuilder::new();
     batch.command_by(connection.user(), connection.db.get(), args);
     execute_batch(node.gateway.clone(), connection, batch, is_read && !command.may_block(args));
-}
-
-/// Executes a transaction that touches several shards. The caller has called [`Connection::begin_exclusive`].
-pub(crate) async fn exec(node: Rc<Node>, connection: Rc<Connection>, transaction: Transaction) {
-    let user = connection.user();
-    quorate_txn::exec(node.gateway.clone(), connection, user, transaction).await;
 }

@@ -8,6 +8,7 @@ use quorate_keyspace::{CallContext, CommandError, Keyspace, Reply, ShardSet};
 use quorate_replica::{Client as _, WatchToken};
 use tokio::task::spawn_local;
 
+use super::publish::may_run_script;
 use super::{Dispatch, State, authenticates, owned, parse_db};
 use crate::commands;
 use crate::commands::multi::{QUEUED_BYTES_MAX, QUEUED_MAX, Queue, Report, Watches};
@@ -157,7 +158,7 @@ impl State {
         queue.writes |= writes;
         queue.needs_log |= needs_log;
         queue.may_expand |= may_expand(command);
-        queue.has_scripts |= command.writing_script().is_some();
+        queue.has_scripts |= may_run_script(command);
         queue.administers |= command.flags.contains(Flags::ADMIN);
         queue.shard_set = queue.shard_set.union(self.node.shards.shard_set(command, args));
         if publishes {
@@ -213,10 +214,8 @@ impl State {
                 ShardSet::One(shard) => shard == c.in_flight.shard.get(),
                 ShardSet::Several => false,
             };
-        let only_reads =
-            self.queue.as_ref().is_some_and(|queue| !queue.needs_log) && !self.node.shards.is_multi_shard();
-        let lane =
-            if only_reads && !is_large() && !c.in_flight.has_writes() { Lane::Reads } else { Lane::Writes };
+        let only_reads = self.queue.as_ref().is_some_and(|queue| !queue.needs_log) && !is_large();
+        let lane = if only_reads && !c.in_flight.has_writes() { Lane::Reads } else { Lane::Writes };
         let has_events = self.queue.as_ref().is_some_and(|queue| {
             queue.administers || queue.publishes.is_some() || !queue.subscriptions.is_empty()
         });
@@ -257,7 +256,7 @@ impl State {
                 if queue.tracks {
                     c.in_flight.track_command();
                 }
-                spawn_local(super::cross_shard::exec(self.node.clone(), c, queue.transaction));
+                spawn_local(quorate_txn::exec(self.node.gateway.clone(), c, queue.transaction, only_reads));
                 return Dispatch::Done;
             }
         };

@@ -15,6 +15,7 @@ use quorate_replica::{Client, CommandBuffer};
 
 use super::State;
 use super::pipeline_split::{Route, SplitPipeline, runs};
+use super::reads::submit_read;
 use crate::connection::{Connection, Lane, ReplyMode};
 use crate::node::Node;
 
@@ -25,8 +26,8 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 /// The Raft rounds of a cross-shard transaction, until its keys are free again.
 const TRANSACTION_ROUNDS: usize = 3;
 
-/// Writes a reply of the session itself.
-pub(super) type LocalReply = Box<dyn FnMut(&Keyspace, &mut Reply<'_>)>;
+/// Writes a reply of the session itself. It gets the keyspace and the applied index of one shard.
+pub(super) type LocalReply = Box<dyn FnMut(&Keyspace, u64, &mut Reply<'_>)>;
 
 enum Item {
     Command,
@@ -91,9 +92,11 @@ impl State {
         if pipeline.items.is_empty() {
             pipeline.epoch = self.node.shards.slot_map().epoch();
         }
-        let is_write = matches!(command.handler, Handler::Write(_));
+        let is_write =
+            matches!(command.handler, Handler::Write(_)) && !self.is_read_only_script(command, args);
         if let ShardSet::One(shard) = spread {
-            pipeline.routes.push(Route { shard, is_write: !matches!(command.handler, Handler::Read(_)) });
+            let is_write = is_write || !matches!(command.handler, Handler::Read(_) | Handler::Write(_));
+            pipeline.routes.push(Route { shard, is_write });
         }
         pipeline.shard_set = pipeline.shard_set.union(spread);
         pipeline.writes |= is_write;
@@ -172,7 +175,7 @@ impl State {
                             self.replica().read_behind_writes(&self.client, db, &args)
                         }
                         Lane::Writes => self.replica().write(&self.client, db, &args),
-                        Lane::Reads => self.replica().read(&self.client, db, &args),
+                        Lane::Reads => submit_read(self.replica(), &self.client, db, &args),
                     }
                 }
             }
@@ -260,9 +263,9 @@ impl Client for Interleaver {
         let mut items = self.items.borrow_mut();
         items.pop_front();
         while let Some(Item::Local(mut answer)) = items.pop_front_if(|item| matches!(item, Item::Local(_))) {
-            self.node
-                .replica
-                .with_keyspace(|k| self.connection.write_reply(index, &mut |reply| answer(k, reply)));
+            self.node.replica.with_keyspace(|k| {
+                self.connection.write_reply(index, &mut |reply| answer(k, k.index(), reply))
+            });
         }
     }
 

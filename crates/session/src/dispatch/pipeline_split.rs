@@ -17,6 +17,7 @@ use quorate_txn::{PipelinePart, execute_pipeline};
 use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
+use super::reads::submit_read;
 use crate::connection::Connection;
 use crate::node::Node;
 
@@ -158,7 +159,7 @@ impl SplitPipeline {
                 if writes {
                     replica.write(&sub_batch, *db, args)
                 } else {
-                    replica.read(&sub_batch, *db, args)
+                    submit_read(replica, &sub_batch, *db, args)
                 }
             }
         });
@@ -238,6 +239,10 @@ impl Client for SubBatch {
             all.complete.1.set(index);
             all.complete.0.notify_one();
         }
+    }
+
+    fn discard_reply(&self) {
+        self.replies.bytes.borrow_mut().truncate(self.replies.begin.get());
     }
 
     fn postpone(&self) {}

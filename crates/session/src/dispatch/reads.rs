@@ -1,10 +1,12 @@
 //! The shortcuts of reads: inline execution on the leader, read-only scripts and transactions, and the limit on reads in flight.
 
+use std::rc::Rc;
+
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch::BatchBuilder;
-use quorate_keyspace::command::{Command, Flags, Props};
-use quorate_keyspace::{Keyspace, Random, ReadOutcome};
-use quorate_replica::EncodedCommands;
+use quorate_keyspace::command::{Command, Flags, Props, lookup};
+use quorate_keyspace::{Keyspace, Random, ReadOutcome, ShardSet};
+use quorate_replica::{Client, EncodedCommands, Replica};
 
 use super::{Dispatch, State};
 use crate::connection::replies::is_quick;
@@ -16,6 +18,16 @@ const INLINE_STEP_BYTES: usize = 64 << 10;
 const GROUP: usize = 16;
 /// What an argument of an inline read counts, in addition to its length.
 const ARG_BYTES: usize = 16;
+
+/// Queues a read, or a script that cannot write.
+pub(super) fn submit_read(replica: &Replica, client: &Rc<dyn Client>, db: usize, args: &[&[u8]]) {
+    if !lookup(args[0]).is_some_and(Command::is_script) {
+        return replica.read(client, db, args);
+    }
+    let mut batch = BatchBuilder::new();
+    batch.command_by(client.user(), db, args);
+    replica.read_element(client, batch.finish_alone());
+}
 
 impl State {
     /// Whether the session must yield before it executes more reads.
@@ -80,24 +92,35 @@ impl State {
 
     /// Whether a command can be part of a script or transaction on the read path.
     pub(super) fn only_reads(&self, command: &Command, args: &[&[u8]]) -> bool {
+        if command.flags.contains(Flags::WRITE) {
+            return false;
+        }
+        let shards = &self.node.shards;
+        let replica = match shards.is_multi_shard().then(|| shards.shard_set(command, args)) {
+            Some(ShardSet::One(shard)) => &shards.opened()[shard],
+            _ => &self.node.replica,
+        };
         // The leader chooses what to evict, and learns of a follower's accesses only through the log.
-        let hides_access =
-            || self.node.replica.with_keyspace(|k| k.policy().tracks_access()) && !self.node.leads();
-        !command.flags.contains(Flags::WRITE)
-            && !self.node.shards.is_multi_shard()
-            && self.node.replica.with_keyspace(|k| k.only_reads(command, args))
-            && !hides_access()
+        replica.with_keyspace(|k| {
+            k.only_reads(command, args) && (!k.policy().tracks_access() || replica.leads())
+        })
     }
 
-    /// Sends a script that cannot write down the read path.
-    pub(super) fn read_script(&self, args: &[&[u8]]) -> Dispatch {
-        if !self.enter(Lane::Reads, 0) {
-            return Dispatch::WhenIdle;
+    /// Whether a command is a script that can take the read path.
+    pub(super) fn is_read_only_script(&self, command: &Command, args: &[&[u8]]) -> bool {
+        command.is_script() && self.only_reads(command, args)
+    }
+
+    /// Sends such a script down the read path.
+    pub(super) fn read_script(&self, command: &'static Command, args: &[&[u8]]) -> Dispatch {
+        match if self.node.shards.is_multi_shard() { self.route(command, args, true) } else { Ok(0) } {
+            Ok(shard) if self.enter(Lane::Reads, shard) => {
+                submit_read(self.replica(), &self.client, self.connection.db.get(), args);
+                Dispatch::Done
+            }
+            Ok(_) => Dispatch::WhenIdle,
+            Err(dispatched) => dispatched,
         }
-        let mut batch = BatchBuilder::new();
-        batch.command_by(self.connection.auth.user.get(), self.connection.db.get(), args);
-        self.node.replica.read_element(&self.client, batch.finish_alone());
-        Dispatch::Done
     }
 
     /// Whether a read may follow the writes in flight. The caller adds its own `count` commands, of these `bytes`, to them.

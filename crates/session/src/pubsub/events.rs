@@ -32,6 +32,7 @@ pub(crate) fn event_sink(channels: Rc<Channels>, tracking: Rc<Tracking>) -> Even
             }
             let is_due = |(before, _): &mut (usize, _)| *before <= count || count == events.len();
             while let Some((_, due)) = channels.behind_events.borrow_mut().pop_front_if(is_due) {
+                tracking.broadcast();
                 channels.deliver(&due.channel, &due.message, due.sharded);
             }
         }

@@ -18,6 +18,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::LockAssumedAfterPause, node_stalls_with_locks, 1),
     (Bug::TimeoutForEachStep, majority_is_lost_while_a_transaction_waits, 1),
     (Bug::PipelinedReadIgnoresLock, read_in_a_pipeline_after_the_commit_record, 1),
+    (Bug::ReadOnlyRequestIgnoresLock, read_only_script_after_the_commit_record, 1),
     (Bug::PublishedByEachShard, transaction_publishes, 1),
     (Bug::CommitRecordNotSynced, power_loss_between_two_shards, 12),
     (Bug::NewShardWithoutUsers, user_in_a_new_shard, 1),
@@ -127,6 +128,29 @@ fn read_in_a_pipeline_after_the_commit_record(seed: u64) -> Vec<Violation> {
         let what = format!("{seen:?} was read after MSET had been answered");
         violations.push(Violation { promise: Promise::Linearizable, what });
     }
+    violations
+}
+
+/// The same, and a script that cannot write reads the key. It declares that key, another one, or keys of two shards.
+fn read_only_script_after_the_commit_record(seed: u64) -> Vec<Violation> {
+    let mut lab = lab(seed, Settings::default());
+    let (a, b, near, far) = (key_in(1, "a"), key_in(2, "b"), key_in(2, "c"), key_in(0, "d"));
+    let (driver, reader) = (lab.connect(1), lab.connect(3));
+    let script = b"return redis.call('get', ARGV[1])";
+    lab.call_unrecorded(reader, &[b"SCRIPT", b"LOAD", script]);
+    lab.delay(1, 3, 50 * MS);
+    let mut violations = Vec::new();
+    for declared in [&b, &near, &far] {
+        let read = [&b"EVAL_RO"[..], script, b"2", near.as_bytes(), declared.as_bytes(), b.as_bytes()];
+        lab.call_unrecorded(reader, &read);
+        lab.call_unrecorded(driver, &[b"MSET", a.as_bytes(), b"new", b.as_bytes(), declared.as_bytes()]);
+        let seen = text(lab.call_unrecorded(reader, &read));
+        if seen != *declared {
+            let what = format!("{seen:?} was read after MSET had been answered");
+            violations.push(Violation { promise: Promise::Linearizable, what });
+        }
+    }
+    violations.extend_from_slice(lab.c.violations());
     violations
 }
 

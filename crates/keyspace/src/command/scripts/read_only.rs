@@ -121,6 +121,7 @@ impl<'a> Calls<'a> for ReadOnlyCalls<'a> {
         self.reader.seed = Random::for_command(seed, 1, 0);
         let begun = reply.begin();
         if matches!(command.handler, Handler::Write(_) | Handler::SessionOrWrite(_))
+            || keyspace.needs_unavailable_keys(command, args)
             || self.reader.context(args).in_script().invoke(command, reply).is_some()
         {
             self.needs_log.set(true);

@@ -80,7 +80,9 @@ impl Replica {
     /// Sends the oldest batch of reads to the leader, unless it is in flight. Two batches could overtake each other.
     pub(in crate::replica) fn forward_reads(&self, inner: &mut Inner) {
         let Some((number, batch)) = inner.reads.start_oldest(inner.keyspace.index()) else { return };
-        let callers = batch.items.iter().filter_map(|item| match item {
+        // A script or a transaction goes through the log, and takes the later reads of its client along.
+        let items = batch.items.iter().take_while(|item| !matches!(item, Read::Element(..)));
+        let callers = items.filter_map(|item| match item {
             Read::Command(client) => Some((client.user(), client.touches())),
             Read::Element(..) | Read::Local(..) | Read::Elsewhere(..) => None,
         });

@@ -1,0 +1,118 @@
+"""With separate logs too, requests take no log entry that they do not need, and keep their order and isolation (R4, R18, R40, R41)."""
+
+import itertools
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from cluster import NO_FAILOVER, Cluster, eventually
+from resp_client import encode
+
+LOGS = 3
+MGET = "return redis.call('mget', unpack(KEYS))"
+UNDECLARED = "return redis.call('mget', unpack(ARGV))"
+REQUESTS = {
+    "MULTI": lambda keys: [("MULTI",), *(("GET", key) for key in keys), ("EXEC",)],
+    "WATCH": lambda keys: [("WATCH", f"{{{keys[0]}}}watched"), *REQUESTS["MULTI"](keys)],
+    "EVAL_RO": lambda keys: [("EVAL_RO", MGET, len(keys), *keys)],
+    "undeclared keys": lambda keys: [("EVAL_RO", UNDECLARED, len(keys[:2]), *keys[:2], *keys)],
+}
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("entries"), [*NO_FAILOVER, f"shards={LOGS}", "shard-logs=separate", "write-timeout=60000"]) as cluster:
+        cluster.start(3)
+        eventually(lambda: all(len(node.call("QUORATE", "SHARDS")) == LOGS and node.status()["slots-to-move"] == 0 for node in cluster.nodes), "three logs")
+        yield cluster.nodes
+        cluster.assert_digests_equal()
+        assert not cluster.complaints()
+
+
+@pytest.fixture
+def keys(nodes):
+    """A key of each log, with the value 0. Log 0, which has all scripts, comes last."""
+    found = [next(f"k{n}" for n in itertools.count() if nodes[0].call("QUORATE", "SLOTS", "OF", f"k{n}") == log) for log in reversed(range(LOGS))]
+    nodes[0].call("MSET", *(word for key in found for word in (key, 0)))
+    return found
+
+
+def entries(node):
+    return sum(node.digest(log)[0] for log in range(LOGS))
+
+
+@pytest.mark.parametrize("count", [1, LOGS])
+@pytest.mark.parametrize("kind", REQUESTS)
+def test_a_request_that_cannot_write_takes_no_entry(nodes, keys, kind, count):
+    for node in nodes:
+        with node.connect() as connection:
+            before = entries(node)
+            assert [connection.pipeline(REQUESTS[kind](keys[:count]))[-1] for _ in range(100)] == [[b"0"] * count] * 100
+            assert entries(node) - before <= 30
+
+
+def test_a_pipeline_of_such_scripts_takes_no_entry(nodes, keys):
+    with nodes[1].connect() as connection:
+        before = entries(nodes[1])
+        for _ in range(100):
+            assert connection.pipeline([command for key in keys for command in (("EVAL_RO", MGET, 1, key), ("MGET", key))]) == [[b"0"]] * 2 * LOGS
+        assert entries(nodes[1]) - before <= 30
+
+
+@pytest.mark.parametrize("order", ["all", "slot"])
+def test_a_script_that_turns_out_to_need_another_log_keeps_its_place(nodes, keys, order):
+    with nodes[1].connect() as connection:
+        [before] = connection.call("CONFIG", "GET", "pipeline-order")[1:]
+        connection.call("CONFIG", "SET", "pipeline-order", order)
+        try:
+            connection.pipeline([("SET", key, key) for key in keys])
+            pairs = list(itertools.product(keys, keys)) * 2
+            for _ in range(3):
+                replies = connection.pipeline([("EVAL_RO", UNDECLARED, 1, declared, read) for declared, read in pairs])
+                assert replies == [[read.encode()] for _, read in pairs]
+        finally:
+            connection.call("CONFIG", "SET", "pipeline-order", before)
+
+
+@pytest.mark.parametrize("kind", REQUESTS)
+def test_it_sees_all_of_each_acknowledged_transaction(nodes, keys, kind):
+    acknowledged = [0]
+
+    def write():
+        with nodes[0].connect() as writer:
+            for n in range(1, 100):
+                writer.call("MSET", *(word for key in keys for word in (key, n)))
+                acknowledged[0] = n
+
+    with ThreadPoolExecutor() as threads, nodes[1].connect() as reader:
+        writing = threads.submit(write)
+        for some in itertools.cycle([keys, keys[:1]]):
+            is_last, least = writing.done(), acknowledged[0]
+            [value] = set(reader.pipeline(REQUESTS[kind](some))[-1])
+            assert int(value) >= least
+            if is_last:
+                break
+        writing.result()
+
+
+@pytest.mark.parametrize("watched", range(2))
+def test_a_changed_key_aborts_it(nodes, keys, watched):
+    with nodes[1].connect() as connection:
+        connection.call("WATCH", keys[watched])
+        nodes[0].call("INCR", keys[watched])
+        assert connection.pipeline(REQUESTS["MULTI"](keys[:1]))[-1] is None
+
+
+@pytest.mark.parametrize("count", [1, LOGS])
+def test_messages_share_the_entries_of_the_writes_that_they_follow(nodes, keys, count):
+    with nodes[0].connect() as publisher, nodes[1].connect() as subscriber, nodes[1].connect() as reader:
+        subscriber.call("SUBSCRIBE", "c")
+        before = entries(nodes[0])
+        publisher.sock.sendall(b"".join(encode("SET", keys[n % count], n) + encode("PUBLISH", "c", n) for n in range(600)))
+        assert [publisher.receive() for _ in range(1200)][::2] == ["OK"] * 600
+        assert entries(nodes[0]) - before <= 100
+        assert [int(subscriber.receive()[2]) for _ in range(600)] == list(range(600))
+        reader.call("READONLY")
+        for n in range(30):
+            publisher.sock.sendall(b"".join(encode("SET", key, n) for key in keys[:count]) + encode("PUBLISH", "c", n))
+            subscriber.receive()
+            assert [int(reader.call("GET", key)) for key in keys[:count]] == [n] * count
