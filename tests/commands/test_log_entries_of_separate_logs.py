@@ -116,3 +116,21 @@ def test_messages_share_the_entries_of_the_writes_that_they_follow(nodes, keys, 
             publisher.sock.sendall(b"".join(encode("SET", key, n) for key in keys[:count]) + encode("PUBLISH", "c", n))
             subscriber.receive()
             assert [int(reader.call("GET", key)) for key in keys[:count]] == [n] * count
+
+
+def test_on_another_node_a_message_follows_the_invalidations_of_a_two_phase_commit(nodes, keys):
+    with nodes[0].connect() as publisher, nodes[1].connect() as subscriber, nodes[1].connect() as cache:
+        cache.call("CLIENT", "TRACKING", "ON", "REDIRECT", subscriber.call("CLIENT", "ID"))
+        subscriber.pipeline([("SUBSCRIBE", "__redis__:invalidate"), ("SUBSCRIBE", "reload")])
+        for _ in range(10):
+            cache.call("MGET", *keys)
+            publisher.pipeline([*(("INCR", key) for key in keys), ("PUBLISH", "reload", "now"), ("MGET", *keys)])
+            assert [subscriber.receive()[1] for _ in range(LOGS + 1)] == [b"__redis__:invalidate"] * LOGS + [b"reload"]
+
+
+def test_a_message_follows_that_of_a_script_which_its_log_does_not_have_yet(nodes, keys):
+    with nodes[0].connect() as publisher, nodes[0].connect() as subscriber:
+        subscriber.call("SUBSCRIBE", "new")
+        for n in range(10):
+            publisher.pipeline([("EVAL", f"redis.call('publish', 'new', {n})", 1, keys[0]), ("PUBLISH", "new", "plain")])
+            assert [subscriber.receive()[2] for _ in range(2)] == [b"%d" % n, b"plain"]

@@ -17,7 +17,7 @@ import sys
 import time
 
 import pytest
-from cluster import ENVIRONMENT, REPOSITORY, Cluster, eventually
+from cluster import ENVIRONMENT, NO_FAILOVER, REPOSITORY, Cluster, eventually
 from load import Load
 from resp_client import ErrorReply, as_map
 from variety import contents, send
@@ -160,6 +160,23 @@ def test_a_released_cluster_is_upgraded_and_gets_shards_under_load(make_cluster,
         assert [as_map(shard)["keys"] > 0 for shard in node.call("QUORATE", "SHARDS")] == [True] * 4
     mixture.compare()
     figures(acknowledged=load.acknowledged(), lost=0, growing_seconds=round(grown - began, 1))
+
+
+def test_a_released_voter_is_not_asked_for_its_turn_with_a_large_snapshot(make_cluster, released):
+    """It would close the connection."""
+    cluster = start_released(make_cluster, released, 1, *NO_FAILOVER, "snapshot-log-size=32mb")
+    leader = cluster.leader()
+    node = cluster.others(leader)[0]
+    node.terminate()
+    node.program = None
+    node.restart()
+    node.call("CONFIG", "SET", "log-levels", "quorate_replica::transport=debug")
+    before = node.info("persistence")["quorate_snapshots_written"]
+    # Twice the limit would start the snapshot without a turn.
+    for _ in range(80):
+        leader.call("SET", "k", bytes(512 << 10), timeout=60)
+    eventually(lambda: node.info("persistence")["quorate_snapshots_written"] != before, "a snapshot is written")
+    assert "control connection ended" not in node.log()
 
 
 def script_reaches_internal_command(node):

@@ -81,6 +81,11 @@ pub trait Client {
         None
     }
 
+    /// Whether a PUBLISH waits for the replies to the client's commands.
+    fn has_queued_messages(&self) -> bool {
+        false
+    }
+
     /// Whether the client uses client-side caching.
     fn is_tracking(&self) -> bool {
         false

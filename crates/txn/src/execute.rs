@@ -204,8 +204,8 @@ async fn attempt(
     } else {
         // The commit has its own timeout. Cutting it short would report UNKNOWN for an outcome that is about to be known.
         let commits = txn.commit(time_ms, ran.steps).await?;
-        if needs.all.is_some() {
-            // Wait for the participants: commands that a node answers locally, such as INFO and AUTH, do not check for locks.
+        if needs.all.is_some() || request.has_messages() {
+            // Wait for the participants: commands that a node answers locally, such as INFO, AUTH and PUBLISH, do not check for locks.
             let _late = request.with_timeout(commits).await;
         }
     }

@@ -178,6 +178,11 @@ impl Request {
         (draft.replies, ran)
     }
 
+    /// Whether the request may publish to a subscriber, or a PUBLISH is queued behind it.
+    pub(crate) fn has_messages(&self) -> bool {
+        self.client.has_queued_messages() || !self.subscriber_counts().is_empty()
+    }
+
     /// The subscriber counts of the channels that the request may publish to.
     fn subscriber_counts(&self) -> Vec<[Vec<u8>; 3]> {
         let node = &self.node;

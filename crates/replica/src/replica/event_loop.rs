@@ -564,6 +564,9 @@ impl Replica {
         for run in inner.parked.expire(limit) {
             inner.fail_parked(run);
         }
+        if inner.non_hosting.is_some() {
+            inner.dispatcher.skip_if_stalled(inner.keyspace.index());
+        }
         inner.reads.probe_if_idle(self.idle_read_interval());
         let log = inner.identity.is_shard_zero().then(|| self.shared.consensus.log.stats());
         match log.and_then(|log| inner.stall_detector.check_disk(&log)) {

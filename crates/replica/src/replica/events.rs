@@ -3,11 +3,16 @@
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
 use std::rc::Rc;
+use std::time::Duration;
 
+use quorate_env::Instant;
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::{Interest, Keyspace, KeyspaceEvent};
 
 use crate::transport::{InboxPermit, Publication};
+
+/// How long messages wait for a shard that this node does not host, and that makes no progress. A failover takes less.
+const STALL_LIMIT: Duration = Duration::from_secs(3);
 
 /// Receives events in order: those of each applied entry, and messages from other nodes. The second argument has the client ID of each
 /// command in the entry, with 0 for clients of other nodes.
@@ -33,7 +38,7 @@ pub struct PendingMessages(Rc<RefCell<Waiting>>);
 #[derive(Default)]
 struct Waiting {
     messages: VecDeque<(Publication, InboxPermit)>,
-    /// The applied index of each shard.
+    /// The applied index of each shard, or `u64::MAX` if messages no longer wait for it.
     applied: Vec<u64>,
 }
 
@@ -48,6 +53,16 @@ impl PendingMessages {
             waiting.applied.resize(shard + 1, 0);
         }
         waiting.applied[shard] = index;
+    }
+
+    /// Whether the first message needs a later entry of a shard than `index`.
+    fn waits_for(&self, shard: usize, index: u64) -> bool {
+        let waiting = self.0.borrow();
+        waiting
+            .messages
+            .front()
+            .and_then(|(first, _)| first.after.get(shard))
+            .is_some_and(|after| *after > index)
     }
 
     /// Takes the first message, if every shard has applied its publisher's writes.
@@ -74,11 +89,15 @@ pub(crate) struct EventDispatcher {
     shard: usize,
     /// The kinds of events that non-hosting nodes want.
     pub(crate) non_hosting_interest: Interest,
+    /// The applied index at which a message has waited for this shard, and since when.
+    stalled: Option<(u64, Instant)>,
+    /// While the shard stays at this index, messages do not wait for it.
+    skipped_at: Option<u64>,
 }
 
 impl EventDispatcher {
     pub(crate) fn new(sink: EventSink, shard: usize) -> Self {
-        Self { sink, shard, non_hosting_interest: Interest::default() }
+        Self { sink, shard, non_hosting_interest: Interest::default(), stalled: None, skipped_at: None }
     }
 
     /// Call before applying an entry. Returns whether the client ID of each command is needed.
@@ -118,9 +137,25 @@ impl EventDispatcher {
         }
     }
 
+    /// Called regularly for a shard that this node does not host. If the shard makes no progress, messages stop waiting for it. Reads of
+    /// it go to its leader, so they still see the publisher's writes.
+    pub(crate) fn skip_if_stalled(&mut self, index: u64) {
+        let since = self.stalled.take().filter(|(at, _)| *at == index).map(|(_, since)| since);
+        if self.skipped_at == Some(index) || !self.sink.pending.waits_for(self.shard, index) {
+            return;
+        }
+        self.stalled = Some((index, since.unwrap_or_else(Instant::now)));
+        if since.is_some_and(|since| since.elapsed() >= STALL_LIMIT) {
+            self.skipped_at = Some(index);
+            self.invalidate_all();
+            self.deliver(index);
+        }
+    }
+
     /// Delivers the messages that waited for this shard to apply `index`.
     pub(crate) fn deliver(&mut self, index: u64) {
-        self.sink.pending.note_applied(self.shard, index);
+        self.skipped_at.take_if(|at| *at != index);
+        self.sink.pending.note_applied(self.shard, self.skipped_at.map_or(index, |_| u64::MAX));
         while let Some((publication, _held)) = self.sink.pending.take_due() {
             let Publication { channel, message, sharded, .. } = publication;
             let (channel, message) = (channel.as_ref().into(), message.as_ref().into());

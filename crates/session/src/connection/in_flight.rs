@@ -44,7 +44,7 @@ pub(crate) struct InFlight {
     expected_bytes: Cell<usize>,
     /// A write [may expand](super::replies::may_expand) a value, so no reply can be estimated.
     pub(crate) may_expand: Cell<bool>,
-    /// A command that was in flight together with these has failed.
+    /// The cluster has failed to execute a command that was in flight together with these.
     pub(crate) has_failure: Cell<bool>,
     /// A PUBLISH waits behind the writes.
     pub(crate) has_messages: Cell<bool>,

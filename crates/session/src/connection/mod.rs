@@ -286,6 +286,10 @@ impl Client for Connection {
         self.tracked.borrow().is_some()
     }
 
+    fn has_queued_messages(&self) -> bool {
+        self.in_flight.has_messages.get()
+    }
+
     fn touches(&self) -> bool {
         !self.modes.no_touch.get()
     }
@@ -349,10 +353,12 @@ impl Client for Connection {
             out.truncate(start);
             self.quit.set(true);
         }
+        self.in_flight
+            .has_failure
+            .update(|has| has || out.get(start..).is_some_and(replies::is_cluster_failure));
         self.complete_reply(&mut out, start);
         drop(out);
         self.position.record_reply(self.in_flight.lane.get(), index);
-        self.in_flight.has_failure.update(|has| has || self.failed.get());
         self.in_flight.pop();
         if self.in_flight.is_empty() && self.closes_after_reply.get() {
             self.close();

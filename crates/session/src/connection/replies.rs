@@ -32,6 +32,12 @@ pub(crate) fn may_expand(command: &Command) -> bool {
         || command.flags.contains(Flags::WRITE) && command.keys.len() != 1
 }
 
+/// Whether a reply says that the cluster has failed to execute a command, or cannot tell.
+#[inline]
+pub(crate) fn is_cluster_failure(reply: &[u8]) -> bool {
+    reply.starts_with(b"-CLUSTERDOWN") || reply.starts_with(b"-UNKNOWN")
+}
+
 /// The errors that a script returns after it has run.
 const DATA_ERRORS: [&[u8]; 3] = [b"-CONFLICT ", b"-WRONGTYPE ", b"-ERR "];
 

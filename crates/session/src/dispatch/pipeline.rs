@@ -242,6 +242,10 @@ impl Client for Interleaver {
         self.connection.auth.user.get()
     }
 
+    fn has_queued_messages(&self) -> bool {
+        self.connection.has_queued_messages()
+    }
+
     fn touches(&self) -> bool {
         self.connection.touches()
     }

@@ -19,6 +19,7 @@ use tokio::task::spawn_local;
 
 use super::reads::submit_read;
 use crate::connection::Connection;
+use crate::connection::replies::is_cluster_failure;
 use crate::node::Node;
 
 /// The log and the kind of a single-shard command.
@@ -168,8 +169,7 @@ impl SplitPipeline {
     /// Whether the cluster has failed to execute one of these commands, or cannot tell.
     fn has_failed(&self, numbers: Range<usize>) -> bool {
         let (bytes, ranges) = (self.replies.bytes.borrow(), self.replies.ranges.borrow());
-        let mut replies = ranges[numbers].iter().map(|range| &bytes[range.clone()]);
-        replies.any(|reply| reply.starts_with(b"-CLUSTERDOWN") || reply.starts_with(b"-UNKNOWN"))
+        ranges[numbers].iter().any(|range| is_cluster_failure(&bytes[range.clone()]))
     }
 
     /// Passes on the replies to the first `done` commands, and fails the others.
@@ -195,6 +195,10 @@ impl Client for SubBatch {
 
     fn user(&self) -> u64 {
         self.replies.connection.user()
+    }
+
+    fn has_queued_messages(&self) -> bool {
+        self.replies.connection.has_queued_messages()
     }
 
     fn touches(&self) -> bool {

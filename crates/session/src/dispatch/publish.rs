@@ -90,7 +90,8 @@ impl State {
                 denied.denial(command, &args).inspect(|denial| c.denied(denial, CallContext::Client));
                 return reply.error(&denied.error(command));
             }
-            if c.disconnect.get().is_some() && c.in_flight.has_failure.get() {
+            // A failure ends a gathered pipeline (R131).
+            if (is_gathered || c.disconnect.get().is_some()) && c.in_flight.has_failure.get() {
                 return reply.error(&Failure::NoQuorum.error());
             }
             let begun = reply.begin();

@@ -98,6 +98,29 @@ pub(super) fn violation(holds: bool, promise: Promise, what: String) -> Vec<Viol
     (!holds).then_some(Violation { promise, what }).into_iter().collect()
 }
 
+#[test]
+fn messages_flow_while_one_log_has_no_majority() {
+    let mut scene = Scene::new(1, 6, Settings::default());
+    let (log, lost, survivor) = scene.losable();
+    let (bad, good, outsider) = (key_in(log, "a"), key_in(3 - log, "b"), scene.hosts[3 - log][1]);
+    let [subscriber, publisher] = [outsider, survivor].map(|node| scene.lab.connect(node));
+    ask(&mut scene.lab, subscriber, "SUBSCRIBE c");
+    // The subscriber's node never learns of the last entry.
+    scene.lab.delay(lost[0], outsider, 200 * MS);
+    assert_eq!(text(ask(&mut scene.lab, publisher, &format!("SET {bad} 1"))), "OK");
+    lost.iter().for_each(|n| scene.lab.c.power_loss(*n));
+    scene.lab.run_for(2 * SECOND);
+
+    let [bad, good] = [&bad, &good].map(|key| [b"SET", key.as_bytes(), b"2"]);
+    let line = scene.lab.connect(survivor);
+    scene.lab.post_all(line, &[&bad, &good, &[b"PUBLISH", b"c", b"skipped"]]);
+    scene.lab.run_for(15 * SECOND);
+    scene.lab.post_all(publisher, &[&good, &[b"PUBLISH", b"c", b"written"]]);
+    scene.lab.run_for(5 * SECOND);
+    let first = scene.lab.hear(subscriber).and_then(|message| message.as_array()?.last().cloned());
+    assert_eq!(text(first), "written");
+}
+
 fn a_deposed_leader_serves_a_non_hosting_node(seed: u64) -> Vec<Violation> {
     let mut scene = Scene::new(seed, 6, Settings::default());
     let (key, hosts, outsider) = (key_in(1, "k"), scene.hosts[1].clone(), scene.hosts[2][1]);
