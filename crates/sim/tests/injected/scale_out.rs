@@ -103,8 +103,10 @@ fn messages_flow_while_one_log_has_no_majority() {
     let mut scene = Scene::new(1, 6, Settings::default());
     let (log, lost, survivor) = scene.losable();
     let (bad, good, outsider) = (key_in(log, "a"), key_in(3 - log, "b"), scene.hosts[3 - log][1]);
-    let [subscriber, publisher] = [outsider, survivor].map(|node| scene.lab.connect(node));
-    ask(&mut scene.lab, subscriber, "SUBSCRIBE c");
+    let (mut subscriber, publisher) = (scene.lab.c.connect(outsider), scene.lab.connect(survivor));
+    subscriber.send(&[b"SUBSCRIBE", b"c"]);
+    scene.lab.run_for(SECOND);
+    assert!(subscriber.value().is_some());
     // The subscriber's node never learns of the last entry.
     scene.lab.delay(lost[0], outsider, 200 * MS);
     assert_eq!(text(ask(&mut scene.lab, publisher, &format!("SET {bad} 1"))), "OK");
@@ -116,8 +118,10 @@ fn messages_flow_while_one_log_has_no_majority() {
     scene.lab.post_all(line, &[&bad, &good, &[b"PUBLISH", b"c", b"skipped"]]);
     scene.lab.run_for(15 * SECOND);
     scene.lab.post_all(publisher, &[&good, &[b"PUBLISH", b"c", b"written"]]);
-    scene.lab.run_for(5 * SECOND);
-    let first = scene.lab.hear(subscriber).and_then(|message| message.as_array()?.last().cloned());
+    scene.lab.run_for(SECOND);
+    assert_eq!(subscriber.value(), None, "the message first waits for that entry");
+    scene.lab.run_for(4 * SECOND);
+    let first = subscriber.value().and_then(|message| message.as_array()?.last().cloned());
     assert_eq!(text(first), "written");
 }
 
