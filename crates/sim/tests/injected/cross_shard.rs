@@ -319,7 +319,8 @@ fn node_stalls_with_locks(seed: u64) -> Vec<Violation> {
         let old = format!("{round}:old");
         lab.call_unrecorded(writer, &[b"MSET", a, old.as_bytes(), b, old.as_bytes()]);
         lab.delay(1, 3, 1500 * MS);
-        for line in [&[&b"MULTI"[..]][..], &[b"GET", a], &[b"GET", b], &[b"EXEC"]] {
+        // SETNX changes nothing, but makes the transaction take locks.
+        for line in [&[&b"MULTI"[..]][..], &[b"GET", a], &[b"GET", b], &[b"SETNX", a, b"x"], &[b"EXEC"]] {
             lab.post(reader, line);
         }
         lab.run_for(5 * MS);
@@ -330,8 +331,8 @@ fn node_stalls_with_locks(seed: u64) -> Vec<Violation> {
         lab.run_for(SECOND);
         lab.no_delays();
         lab.c.world().resume(machine);
-        let replies: Vec<_> = (0..4).map(|_| lab.hear(reader)).collect();
-        if let Some([x, y]) = replies[3].as_ref().and_then(Value::as_array)
+        let replies: Vec<_> = (0..5).map(|_| lab.hear(reader)).collect();
+        if let Some([x, y, _]) = replies[4].as_ref().and_then(Value::as_array)
             && x != y
         {
             let what = format!("a transaction has read {x:?} and {y:?}, which are written together");
