@@ -1,8 +1,1 @@
-// Written by hand: quorate.mjs overrides methods that the declarations of ioredis mark as private.
-import { Redis, type RedisOptions } from "ioredis";
-
-/** An ioredis client whose retries are idempotent. */
-export declare class Quorate extends Redis {
-    /** Connects and opens a session. */
-    static open(options?: RedisOptions): Promise<Quorate>;
-}
+export * from "./lib/quorate.cjs";

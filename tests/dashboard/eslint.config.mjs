@@ -24,5 +24,6 @@ export default [
     { files: ["tests/*/node/*.js"], languageOptions: { sourceType: "commonjs", globals: globals("Buffer", "console", "process") } },
     // The console's modules. tsc knows the browser's globals, and reports undefined names.
     { files: ["**/dashboard/web/*.js"], languageOptions: { sourceType: "module" }, rules: { "no-undef": "off" } },
+    { files: ["**/*.cjs"], languageOptions: { globals: globals("AbortController", "Buffer", "URL", "console", "performance", "process") }, rules: { strict: "error" } },
     { files: ["**/*.mjs"], languageOptions: { globals: globals("AbortController", "URL", "console", "document", "performance", "process") } },
 ];

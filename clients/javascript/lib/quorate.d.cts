@@ -1,4 +1,4 @@
-// Written by hand: quorate.mjs overrides methods that the declarations of ioredis mark as private.
+// Written by hand: quorate.cjs overrides methods that the declarations of ioredis mark as private.
 import { Redis, type RedisOptions } from "ioredis";
 
 /** An ioredis client whose retries are idempotent. */

@@ -1,37 +1,42 @@
 // Sends the commands of a worker in one pipeline per turn of the event loop. Not part of the public interface.
-import { execute, isReply, isUnavailable } from "./protocol.mjs";
+"use strict";
+const { BATCH_JOBS_MAX, isTransportError, isUnsupported } = require("./protocol.cjs");
+const { execute } = require("./transactions.cjs");
 
-/** @import { Word } from "./protocol.mjs" */
+/** @import { Word } from "./protocol.cjs" */
 /** @typedef {{ name: string, args: Word[], resolve(reply: unknown): void, reject(error: unknown): void }} Request */
 
 /** The commands that complete many jobs, by the command for one job. One of them costs the client and the server much less than many. */
 const BATCH_COMMANDS = { QACK: "QMACK", QCOMPLETE: "QMCOMPLETE" };
-const BATCH_JOBS_MAX = 1000;
 /** A longer result gets a command of its own, which keeps a batch small. */
 const BATCH_RESULT_LENGTH_MAX = 1024;
 
-export class Outbox {
+class Outbox {
     #db;
     #queue;
+    #visibilityTimeout;
     /** @type {Request[]} */
     #requests = [];
     /** False if the cluster version or the user's permissions allow no batches. */
     #mayBatch = true;
 
-    /** @param {import("ioredis").Redis} db @param {string} queue */
-    constructor(db, queue) {
+    /** @param {import("ioredis").Redis} db @param {string} queue @param {number} visibilityTimeout */
+    constructor(db, queue, visibilityTimeout) {
         this.#db = db;
         this.#queue = queue;
+        this.#visibilityTimeout = visibilityTimeout;
     }
 
-    /** Sends a command on the queue. @param {string} name @param {Word[]} args The arguments after the key. */
+    /** Sends a command on the queue. @param {string} name @param {Word[]} args The arguments after the key. For QSTART, one token. */
     send(name, args) {
         if (this.#requests.length === 0) process.nextTick(() => this.#flush());
         return new Promise((resolve, reject) => this.#requests.push({ name, args, resolve, reject }));
     }
 
     #flush() {
-        let requests = this.#requests.splice(0);
+        const starts = this.#requests.filter(({ name }) => name === "QSTART");
+        let requests = this.#requests.splice(0).filter(({ name }) => name !== "QSTART");
+        while (starts.length > 0) this.#sendStarts(starts.splice(0, BATCH_JOBS_MAX));
         for (const [single, many] of this.#mayBatch ? Object.entries(BATCH_COMMANDS) : []) {
             /** @param {Request} request */
             const fits = ({ name, args: [, result = ""] }) => name === single && /** @type {string} */ (result).length <= BATCH_RESULT_LENGTH_MAX;
@@ -43,6 +48,14 @@ export class Outbox {
         if (requests.length > 0) this.#sendEach(requests);
     }
 
+    /** @param {Request[]} requests */
+    #sendStarts(requests) {
+        this.#db.call("QSTART", [this.#queue, this.#visibilityTimeout, ...requests.map(({ args }) => args[0])]).then(
+            (replies) => requests.forEach(({ resolve }, at) => resolve(/** @type {unknown[]} */ (replies)[at])),
+            (error) => requests.forEach(({ reject }) => reject(error)),
+        );
+    }
+
     /** @param {string} name @param {Request[]} requests */
     async #sendBatch(name, requests) {
         let failed;
@@ -50,8 +63,8 @@ export class Outbox {
             const replies = /** @type {unknown[]} */ (await this.#db.call(name, [this.#queue, ...requests.flatMap(({ args }) => args)]));
             failed = requests.filter((request, at) => (Number(replies[at]) === 1 ? request.resolve(1) : true));
         } catch (error) {
-            if (isUnavailable(error)) return requests.forEach(({ reject }) => reject(error));
-            if (isReply(error, /^(NOPERM|ERR unknown command)/)) this.#mayBatch = false;
+            if (isTransportError(error)) return requests.forEach(({ reject }) => reject(error));
+            if (isUnsupported(error)) this.#mayBatch = false;
             failed = requests;
         }
         // The command for one job gets the error for that job.
@@ -66,3 +79,5 @@ export class Outbox {
         replies.forEach(([error, reply], at) => (error ? requests[at].reject(error) : requests[at].resolve(reply)));
     }
 }
+
+exports.Outbox = Outbox;

@@ -1,3 +1,4 @@
+export { Subscriber };
 export type Batch = {
     entries: {
         id: string;
@@ -29,13 +30,13 @@ export type SubscriberOptions = {
  * @property {number} [count] The most entries in a batch. The default is 100.
  * @property {[field: string, pattern: string]} [match] Selects the entries whose field matches a glob pattern.
  */
-/** The subscriber `name` of a stream. */
-export declare class Subscriber {
+/** The subscriber `name` of a stream. Subscribers with the same name get the same entries, and only one of them commits each batch. */
+declare class Subscriber {
     #private;
     stream: string;
     name: string;
     /** @param {import("ioredis").Redis} db @param {string} stream @param {string} name @param {SubscriberOptions} [options] */
-    constructor(db: import("ioredis").Redis, stream: string, name: string, { start, count, match }?: SubscriberOptions);
+    constructor(db: import("ioredis").Redis, stream: string, name: string, { start, count, match, ...unknown }?: SubscriberOptions);
     /** Creates the stream and the subscriber unless they exist. The first `poll` does this too. */
     subscribe(): Promise<void>;
     /** Continues after this ID, and accepts all gaps so far. @param {string} id */
@@ -46,7 +47,7 @@ export declare class Subscriber {
      */
     poll(handler: (batch: Batch) => unknown): Promise<boolean>;
     /**
-     * Handles batches until `stop` is called. It waits while the cluster is unavailable, and throws any other error.
+     * Handles batches until `stop` is called. It waits while the cluster is unavailable or a queue is full, and throws any other error.
      * @param {(batch: Batch) => unknown} handler
      */
     run(handler: (batch: Batch) => unknown): Promise<void>;

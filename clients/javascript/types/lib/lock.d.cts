@@ -1,10 +1,12 @@
+export { Lock };
+export { withLock };
 export type LockOptions = {
     ttl?: number;
     timeout?: number;
 };
 /** @typedef {{ ttl?: number, timeout?: number }} LockOptions `ttl` defaults to 30 s. Without `timeout` the wait has no limit. With 0 there is one attempt. */
 /** A lock that expires `ttl` after its holder has stopped renewing it. It is not reentrant. */
-export declare class Lock {
+declare class Lock {
     #private;
     name: string;
     /** The fencing token. It is greater than that of every earlier holder. */
@@ -15,7 +17,7 @@ export declare class Lock {
      * Waits for the lock and starts to renew it. Throws a TimeoutError after `timeout`.
      * @param {import("ioredis").Redis} db @param {string} name @param {LockOptions} [options]
      */
-    static acquire(db: import("ioredis").Redis, name: string, { ttl, timeout }?: LockOptions): Promise<Lock>;
+    static acquire(db: import("ioredis").Redis, name: string, { ttl, timeout, ...unknown }?: LockOptions): Promise<Lock>;
     /** Aborted if the lock is lost, or could not be renewed in time. Use it to stop early. Only the token protects writes. */
     get signal(): AbortSignal;
     /**
@@ -34,4 +36,4 @@ export declare class Lock {
  * @param {import("ioredis").Redis} db @param {string} name @param {(lock: Lock) => T | Promise<T>} action @param {LockOptions} [options]
  * @returns {Promise<T>}
  */
-export declare function withLock<T>(db: import("ioredis").Redis, name: string, action: (lock: Lock) => T | Promise<T>, options?: LockOptions): Promise<T>;
+declare function withLock<T>(db: import("ioredis").Redis, name: string, action: (lock: Lock) => T | Promise<T>, options?: LockOptions): Promise<T>;

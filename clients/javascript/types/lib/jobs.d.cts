@@ -1,4 +1,5 @@
-import { Buffer } from "node:buffer";
+export { Call };
+export { JobInfo };
 export type JobOptions = {
     /**
      * Nothing is added while a job with this ID is waiting, unless `replace` is set.
@@ -10,6 +11,21 @@ export type JobOptions = {
      * The job is ordered as if it had been due this many seconds earlier.
      */
     priority?: number;
+    /**
+     * The name of the task that runs the job.
+     */
+    task?: string;
+    /**
+     * Overrides the queue's setting.
+     */
+    tries?: number;
+    /**
+     * Overrides the queue's setting.
+     */
+    backoff?: number;
+    /**
+     * With a negative delay, the job is due now.
+     */
     delay?: number;
     /**
      * The job becomes a dead-letter job unless it is done this long after it was due.
@@ -19,7 +35,7 @@ export type JobOptions = {
     cron?: string;
     timezone?: string;
     /**
-     * The IDs of the jobs that must complete first.
+     * The IDs or UIDs of the jobs that must complete first.
      */
     after?: string[];
 };
@@ -52,12 +68,15 @@ export type State = "waiting" | "delayed" | "taken" | "dead" | "stuck" | "done" 
  * @property {boolean} [replace]
  * @property {string} [group]
  * @property {number} [priority] The job is ordered as if it had been due this many seconds earlier.
- * @property {number} [delay]
+ * @property {string} [task] The name of the task that runs the job.
+ * @property {number} [tries] Overrides the queue's setting.
+ * @property {number} [backoff] Overrides the queue's setting.
+ * @property {number} [delay] With a negative delay, the job is due now.
  * @property {number} [within] The job becomes a dead-letter job unless it is done this long after it was due.
  * @property {number} [every]
  * @property {string} [cron]
  * @property {string} [timezone]
- * @property {string[]} [after] The IDs of the jobs that must complete first.
+ * @property {string[]} [after] The IDs or UIDs of the jobs that must complete first.
  */
 /**
  * A step of a saga. `undo` is the data of its compensation. Workers of `undoGroup` run that, by default those of `group`.
@@ -74,7 +93,7 @@ export type State = "waiting" | "delayed" | "taken" | "dead" | "stuck" | "done" 
  */
 /** @typedef {"waiting" | "delayed" | "taken" | "dead" | "stuck" | "done" | "undone" | "paused"} State */
 /** A command that the database executes itself. Use it in place of the data of a job or of a saga step. */
-export declare class Call {
+declare class Call {
     #private;
     /** @param {(string | number | Buffer)[]} words */
     constructor(...words: (string | number | Buffer)[]);
@@ -85,9 +104,18 @@ export declare class Call {
  * @template [Data=any]
  * @template [Result=any]
  */
-export declare class JobInfo<Data = any, Result = any> {
+declare class JobInfo<Data = any, Result = any> {
     #private;
     id: string;
+    /** Names exactly this job. Before cluster version 8, it is the ID. */
+    uid: string;
+    task: string;
+    /** The stack trace of the last failure. */
+    trace: string;
+    maxAttempts: number | undefined;
+    /** The UIDs of its dependencies. Their results stay until this job has completed. @type {string[]} */
+    inputs: string[];
+    hasResult: boolean;
     state: State;
     reason: string;
     group: string;
@@ -96,8 +124,8 @@ export declare class JobInfo<Data = any, Result = any> {
     payload: Buffer<ArrayBufferLike>;
     attempts: number;
     due: Date;
-    /** @param {unknown} reply @param {import("./serializers.mjs").Serializer} serializer */
-    constructor(reply: unknown, serializer: import("./serializers.mjs").Serializer);
+    /** @param {unknown} reply @param {import("./serializers.cjs").Serializer} serializer */
+    constructor(reply: unknown, serializer: import("./serializers.cjs").Serializer);
     /** The deserialized payload. A `Call` has only a `payload`. @returns {Data} */
     get data(): Data;
     /** @returns {Result | undefined} */

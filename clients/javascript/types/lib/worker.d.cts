@@ -1,5 +1,14 @@
+export { Worker };
 export type Job<Data = any> = {
     id: string;
+    /**
+     * Names exactly this job. Before cluster version 8, it is the ID.
+     */
+    uid: string;
+    /**
+     * Empty if the job names no task.
+     */
+    task: string;
     queue: string;
     data: Data;
     /**
@@ -10,6 +19,10 @@ export type Job<Data = any> = {
      * The number of attempts, including this one.
      */
     attempts: number;
+    /**
+     * Unknown before cluster version 8.
+     */
+    maxAttempts: number | undefined;
     due: Date;
     /**
      * The fencing token of this claim.
@@ -20,7 +33,7 @@ export type Job<Data = any> = {
      */
     transaction: import("ioredis").ChainableCommander;
     /**
-     * Aborted once the worker no longer has the claim. The handler should return early.
+     * Aborted when the job is cancelled, exceeds its time limit or loses its claim. The handler should return early.
      */
     signal: AbortSignal;
     /**
@@ -28,6 +41,7 @@ export type Job<Data = any> = {
      */
     progress: (value: unknown) => Promise<void>;
 };
+export type Handler<Data = any, Result = any> = (job: Job<Data>) => Result | Promise<Result>;
 export type WorkerOptions<Data = any, Result = any> = {
     /**
      * The most handlers that run at the same time. The default is 1.
@@ -37,6 +51,15 @@ export type WorkerOptions<Data = any, Result = any> = {
      * The time after which the jobs of a crashed worker are redelivered. The default is 30 s.
      */
     visibilityTimeout?: number;
+    /**
+     * An attempt fails after this time. Its signal is aborted, or its child process is killed.
+     */
+    timeLimit?: number;
+    /**
+     * Runs the handlers in child processes, which load this module. It exports the Queue with its tasks, or
+     * a handler as its default.
+     */
+    processes?: string | URL;
     /**
      * Runs only the jobs of this group.
      */
@@ -49,7 +72,7 @@ export type WorkerOptions<Data = any, Result = any> = {
      * The most jobs that are claimed ahead while jobs take less than 10 ms. The default is three times `concurrency`.
      */
     prefetch?: number;
-    serializer?: import("./serializers.mjs").Serializer;
+    serializer?: import("./serializers.cjs").Serializer;
     /**
      * Called when the server has confirmed a completion.
      */
@@ -68,27 +91,27 @@ export type WorkerOptions<Data = any, Result = any> = {
  * @template [Data=any]
  * @template [Result=any]
  */
-export declare class Worker<Data = any, Result = any> {
+declare class Worker<Data = any, Result = any> {
     #private;
     queue: string;
     /**
      * Starts the worker.
-     * @param {import("ioredis").Redis} db @param {string} queue @param {(job: Job<Data>) => Result | Promise<Result>} handler
+     * @param {import("ioredis").Redis} db @param {string} queue @param {Handler<Data, Result> | undefined} handler
      * @param {WorkerOptions<Data, Result>} [options]
      */
-    constructor(db: import("ioredis").Redis, queue: string, handler: (job: Job<Data>) => Result | Promise<Result>, options?: WorkerOptions<Data, Result>);
+    constructor(db: import("ioredis").Redis, queue: string, handler: Handler<Data, Result> | undefined, options?: WorkerOptions<Data, Result>);
     /**
-     * Stops claiming jobs, and waits for the running ones. Do not await it in a handler.
+     * Stops claiming jobs, and waits for the running ones and their acknowledgements. Do not await it in a handler.
      *
-     * Returns false if some were still running after `timeout`. Their signals are aborted. Each returns to the queue when its handler ends, or
-     * after its visibility timeout.
+     * Returns false if some were unfinished after `timeout`. Their signals are aborted, and they return to the queue without using an attempt.
+     * @param {{ timeout?: number }} [options] @returns {Promise<boolean>}
      */
-    close({ timeout }?: {
-        timeout?: number | undefined;
+    close({ timeout, ...unknown }?: {
+        timeout?: number;
     }): Promise<boolean>;
-    /** Runs until SIGTERM, SIGINT or `close`, and then closes the worker. A second signal has its usual effect. */
-    closeOnSignal({ timeout }?: {
-        timeout?: number | undefined;
+    /** Runs until SIGTERM, SIGINT or `close`, and then closes the worker. A second signal has its usual effect. @param {{ timeout?: number }} [options] */
+    closeOnSignal({ timeout, ...unknown }?: {
+        timeout?: number;
     }): Promise<boolean>;
     /** Supports `await using`. */
     [Symbol.asyncDispose](): Promise<void>;

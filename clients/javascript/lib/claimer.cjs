@@ -1,0 +1,75 @@
+// Claims jobs on a connection of its own, so that a retry gets the jobs of a lost reply. Not part of the public interface.
+"use strict";
+const { randomUUID } = require("node:crypto");
+const { BLOCK_MS, BlockingConnection } = require("./blocking_connection.cjs");
+const { isReply, isTransportError, isUnsupported, optionWords } = require("./protocol.cjs");
+const { PROBE_INTERVAL_MS } = require("./transactions.cjs");
+
+/** @import { Word } from "./protocol.cjs" */
+
+class Claimer {
+    #connection;
+    #queue;
+    #words;
+    #request = randomUUID();
+    /** @type {"request" | "once" | "plain"} The best form of QPOP that the cluster version and the user's permissions allow. */
+    #mode = "request";
+    #nextProbe = 0;
+    /** @type {{ words: Word[], requested: number } | undefined} A QPOP with ONCE that must be repeated unchanged. */
+    #unanswered;
+
+    /** @param {import("ioredis").Redis} db @param {string} queue @param {number} visibilityTimeout @param {string} [group] */
+    constructor(db, queue, visibilityTimeout, group) {
+        this.#connection = new BlockingConnection(db);
+        this.#queue = queue;
+        this.#words = [queue, visibilityTimeout, ...optionWords({ GROUP: group, BLOCK: BLOCK_MS })];
+    }
+
+    /**
+     * @param {number} count @param {boolean} needsTasks Whether to fail instead of claiming jobs without their task names.
+     * @returns {Promise<{ deliveries: import("./claim.cjs").Delivery[] | null, requested: number }>}
+     */
+    async claim(count, needsTasks) {
+        if (!this.#unanswered && performance.now() >= this.#nextProbe) await this.#probe(needsTasks);
+        const { words, requested } = this.#unanswered ?? { words: [...this.#words, "COUNT", count], requested: performance.now() };
+        this.#unanswered = undefined;
+        if (this.#mode === "request") {
+            const deliveries = await this.#connection.send("QPOP", [...words, "REQUEST", this.#request]);
+            if (deliveries?.length) this.#request = randomUUID();
+            return { deliveries, requested };
+        }
+        if (this.#mode === "once") {
+            try {
+                return { deliveries: await this.#connection.sendOnce("QPOP", words), requested };
+            } catch (error) {
+                if (isTransportError(error)) this.#unanswered = { words, requested };
+                // A new session needs memory, and a queue that has filled the memory must still shrink.
+                if (!isReply(error, /^(OOM|NOPERM .*'once')/)) throw error;
+                this.#mode = "plain";
+            }
+        }
+        return { deliveries: await this.#connection.send("QPOP", words), requested };
+    }
+
+    /** Makes the next claim check again whether QSTART is available. */
+    forgetMode() {
+        this.#nextProbe = 0;
+    }
+
+    close() {
+        this.#connection.close();
+    }
+
+    /** @param {boolean} needsTasks */
+    async #probe(needsTasks) {
+        try {
+            await this.#connection.send("QSTART", [this.#queue, 1]);
+            [this.#mode, this.#nextProbe] = ["request", Infinity];
+        } catch (error) {
+            if (needsTasks || !isUnsupported(error)) throw error;
+            [this.#mode, this.#nextProbe] = ["once", performance.now() + PROBE_INTERVAL_MS];
+        }
+    }
+}
+
+exports.Claimer = Claimer;

@@ -1,0 +1,92 @@
+// The nodes that a client knows, and the choice among them for all its connections. Not part of the public interface.
+"use strict";
+const { addressKey, parseClusterNodes } = require("./addresses.cjs");
+const { StallDetector, sideConnection } = require("./stall_detector.cjs");
+const { endsWithin } = require("./timing.cjs");
+
+/** @import { Redis } from "ioredis" */
+/** @import { Address } from "./addresses.cjs" */
+
+/** After this time, a given address that has failed is preferred to the discovered ones again. */
+const FAILURE_MEMORY_MS = 60_000;
+const DISCOVERY_TIMEOUT_MS = 2000;
+
+class Nodes {
+    #given;
+    /** @type {Address[]} */
+    #discovered = [];
+    /** @type {Map<string, number>} The time of the last failure, by address. */
+    #failures = new Map();
+    /** @type {WeakSet<Redis>} The connections that were established, and whose node has not failed since. */
+    #healthy = new WeakSet();
+    #detector = new StallDetector(this);
+
+    /** @param {Address[]} given */
+    constructor(given) {
+        this.#given = given;
+    }
+
+    get hasSeveral() {
+        return this.#given.length + this.#discovered.length > 1;
+    }
+
+    /** Makes a new connection and its duplicates move to another node when theirs fails. @param {Redis} db @returns {any} */
+    follow(db) {
+        const { disconnect, duplicate } = db;
+        db.duplicate = (override) => this.follow(/** @type {Redis} */ (duplicate.call(db, override)));
+        db.disconnect = (reconnect) => {
+            // This is how ioredis acts on `reconnectOnError`.
+            if (reconnect) this.markFailed(db);
+            disconnect.call(db, reconnect);
+        };
+        this.#detector.watch(db);
+        // ioredis reads the address from its options for each attempt. Failures reach the caller through the commands.
+        return db.on("error", () => {}).on("ready", () => this.#healthy.add(db)).on("reconnecting", () => {
+            // One broken connection is no reason to bypass a proxy.
+            const staysWithGiven = this.#healthy.has(db) && this.#isGiven(db.options);
+            this.markFailed(db);
+            Object.assign(db.options, this.choose(staysWithGiven));
+        });
+    }
+
+    /** @param {Redis} db */
+    markFailed(db) {
+        this.#healthy.delete(db);
+        this.#failures.set(addressKey(db.options), performance.now());
+    }
+
+    /** The address whose last failure is the oldest. */
+    choose(onlyGiven = false) {
+        const failedAt = (/** @type {Address} */ address) => this.#failures.get(addressKey(address)) ?? -Infinity;
+        const best = (/** @type {Address[]} */ addresses) => addresses.reduce((a, b) => (failedAt(b) < failedAt(a) ? b : a));
+        const given = best(this.#given);
+        return onlyGiven || failedAt(given) < performance.now() - FAILURE_MEMORY_MS ? given : best([given, ...this.#discovered]);
+    }
+
+    /** Learns the other nodes now, and after each reconnection of `db`. @param {Redis} db */
+    async discover(db) {
+        await this.#ask(db);
+        db.on("ready", () => {
+            // By now, `db` may be in a transaction or have subscriptions.
+            const side = sideConnection(db);
+            this.#ask(side).then(() => side.disconnect());
+        });
+    }
+
+    /** After an error, such as NOPERM, the known addresses stay. @param {Redis} db */
+    async #ask(db) {
+        const asked = db.call("CLUSTER", "NODES").then((reply) => {
+            const others = parseClusterNodes(String(reply), db.stream.remoteAddress ?? "")
+                .filter(({ address, isSource }) => !this.#isGiven(address) && !(isSource && this.#isGiven(db.options)));
+            if (others.length > 0) this.#discovered = others.map(({ address }) => address);
+        });
+        await endsWithin(asked, DISCOVERY_TIMEOUT_MS).catch(() => {});
+    }
+
+    /** @param {Partial<Address>} address */
+    #isGiven(address) {
+        return this.#given.some((given) => addressKey(given) === addressKey(address));
+    }
+}
+
+exports.Nodes = Nodes;

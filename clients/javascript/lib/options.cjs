@@ -1,0 +1,29 @@
+// Checks of the arguments of public functions. Not part of the public interface.
+"use strict";
+const { types } = require("node:util");
+
+/** @type {Set<string>} */
+const warned = new Set();
+
+/** Warns once per process of each of these options. @param {string} owner @param {object} unknown */
+function warnUnknown(owner, unknown) {
+    for (const name of Object.keys(unknown)) {
+        const message = `${owner} ignores the unknown option ${name}`;
+        if (!warned.has(message)) process.emitWarning(message, "QuorateWarning");
+        warned.add(message);
+    }
+}
+
+/** A call of a generator function returns without running its body, which would look like success. @param {unknown} handler */
+function checkHandler(handler) {
+    if (typeof handler !== "function" || types.isGeneratorFunction(handler)) throw new TypeError("a handler must be a function, and not a generator");
+}
+
+/** @param {number | undefined} timeLimit */
+function checkTimeLimit(timeLimit) {
+    if (timeLimit !== undefined && !(timeLimit > 0)) throw new RangeError("timeLimit must be positive");
+}
+
+exports.warnUnknown = warnUnknown;
+exports.checkHandler = checkHandler;
+exports.checkTimeLimit = checkTimeLimit;

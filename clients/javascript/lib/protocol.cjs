@@ -1,0 +1,58 @@
+// Conversions between JavaScript and the server's commands, replies and errors. Not part of the public interface.
+"use strict";
+const { types } = require("node:util");
+
+/** @typedef {string | number | Buffer} Word */
+
+/** The most jobs that one command accepts. */
+const BATCH_JOBS_MAX = 1000;
+
+/** The name and the value of each option that is defined. @param {Record<string, Word | undefined>} values @returns {Word[]} */
+const optionWords = (values) => Object.entries(values).flatMap(([name, value]) => (value === undefined ? [] : [name, value]));
+
+/** A flat array of names and values as an object. @param {any} reply @returns {Record<string, any>} */
+function asObject(reply) {
+    if (!Array.isArray(reply)) return reply;
+    return Object.fromEntries(Array.from({ length: reply.length / 2 }, (_, at) => [String(reply[2 * at]), reply[2 * at + 1]]));
+}
+
+/** Under Jest, the errors of Node.js itself are no instances of the global Error. @param {unknown} error @returns {error is Error} */
+const isError = (error) => error instanceof Error || types.isNativeError(error);
+
+/** Whether an error reply matches, or the cause of an aborted transaction. @param {unknown} error @param {RegExp} pattern */
+const isReply = (error, pattern) => isError(error) && error.name === "ReplyError" && pattern.test(error.message.replace(/^EXECABORT .*?: /, ""));
+
+/** The last error is that of RELEASE if the queue has been deleted. @param {unknown} error */
+const isStaleToken = (error) => isReply(error, /^(NOCLAIM|ERR only a job is released)/);
+
+/** Whether the cluster version or the user's permissions exclude the command. @param {unknown} error */
+const isUnsupported = (error) => isReply(error, /^(NOPERM|ERR unknown command|ERR .*cluster version)/);
+
+/** Whether the cluster has refused a write for a condition that passes, such as a full queue. @param {unknown} error */
+const isRefusal = (error) => isReply(error, /^(OVERLOADED|OOM|NOREPLICAS|MISCONF|TRYAGAIN) /);
+
+/** Whether the node cannot serve the client now, although another node or a later attempt may. @param {unknown} error */
+const isUnavailable = (error) =>
+    isReply(error, /^(CLUSTERDOWN|UNKNOWN|LOADING|UNBLOCKED force unblock) /) ||
+    (isError(error) && ["MaxRetriesPerRequestError", "AbortError"].includes(error.name));
+
+/** Whether the error says nothing about the command itself. The command may have been executed. @param {unknown} error */
+const isTransportError = (error) =>
+    isUnavailable(error) ||
+    isReply(error, /^(FORGOTTEN|UNBLOCKED|ERR max number of clients|ERR the command was (carried out|already executed))/) ||
+    (isError(error) && ("syscall" in error || /^(Connection is closed|Command timed out|Stream isn't writeable|All sentinels)/.test(error.message)));
+
+/** ioredis never reaches the status "end" if it is disconnected between two connection attempts. @param {import("ioredis").Redis} db */
+const isClosed = (db) => db.status === "end" || db["manuallyClosing"] === true;
+
+exports.BATCH_JOBS_MAX = BATCH_JOBS_MAX;
+exports.optionWords = optionWords;
+exports.asObject = asObject;
+exports.isError = isError;
+exports.isReply = isReply;
+exports.isStaleToken = isStaleToken;
+exports.isUnsupported = isUnsupported;
+exports.isRefusal = isRefusal;
+exports.isUnavailable = isUnavailable;
+exports.isTransportError = isTransportError;
+exports.isClosed = isClosed;

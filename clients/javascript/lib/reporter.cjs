@@ -1,0 +1,161 @@
+// Reports the start, the progress and the end of attempts to the server, and retries through outages. Not part of the public interface.
+"use strict";
+const { failureWords, reasonOf } = require("./outcomes.cjs");
+const { Outbox } = require("./outbox.cjs");
+const { asObject, isClosed, isRefusal, isReply, isStaleToken, isTransportError, isUnsupported } = require("./protocol.cjs");
+const { Backoff } = require("./timing.cjs");
+const { execute, replay, supportsAtomic } = require("./transactions.cjs");
+
+/** @import { Claim } from "./claim.cjs" */
+/** @import { Word } from "./protocol.cjs" */
+/** @import { RecordedCommand } from "./transactions.cjs" */
+
+const newBackoff = () => new Backoff(50, 1000);
+/** A job whose transaction stays refused is delivered again after this time. */
+const REFUSED_DELAY_MS = 1000;
+/** During an outage, every job has the same error. The application gets one per interval. */
+const ERROR_INTERVAL_MS = 1000;
+
+class Reporter {
+    #db;
+    #queue;
+    #visibilityTimeout;
+    #onError;
+    #outbox;
+    #nextErrorReport = 0;
+    /** @type {"running" | "closing" | "closed"} The state of the worker. */
+    state = "running";
+
+    /** @param {import("ioredis").Redis} db @param {string} queue @param {number} visibilityTimeout @param {(error: unknown) => void} onError */
+    constructor(db, queue, visibilityTimeout, onError) {
+        this.#db = db;
+        this.#queue = queue;
+        this.#visibilityTimeout = visibilityTimeout;
+        this.#onError = onError;
+        this.#outbox = new Outbox(db, queue, visibilityTimeout);
+    }
+
+    /** Counts the attempt. Returns false if the claim is gone. @param {Claim} claim */
+    async start(claim) {
+        for (let sent = 0; ; ) {
+            const isHeld = await this.#retry(() => {
+                sent = performance.now();
+                return this.#extend(claim, claim.usesStart);
+            });
+            // The claim may have expired while the reply was delayed, for example by a blocked event loop.
+            if (!isHeld || performance.now() - sent < Math.max(this.#visibilityTimeout, 1000)) return isHeld;
+        }
+    }
+
+    /** Makes one attempt to extend a claim. Returns false if it is gone. @param {Claim} claim */
+    async renew(claim) {
+        const starts = claim.usesStart && (claim.isCounted || claim.phase === "running");
+        try {
+            return await this.#extend(claim, starts).catch((error) => (starts && isUnsupported(error) ? this.#extend(claim, false) : Promise.reject(error)));
+        } catch (error) {
+            this.#reportRetry(error);
+            return true;
+        }
+    }
+
+    /** @param {Claim} claim @param {string | Buffer} progress */
+    storeProgress(claim, progress) {
+        return this.#retry(() => this.#db.call("QPROGRESS", this.#queue, claim.token, progress), () => claim.phase === "running" && !claim.isLost)
+            // The attempt goes on without its progress.
+            .catch((error) => (isTransportError(error) || isRefusal(error) ? this.#reportRetry(error) : Promise.reject(error)));
+    }
+
+    /**
+     * Acknowledges a job together with its commands. Returns whether the job has completed. Throws only if the attempt has failed.
+     * @param {Claim} claim @param {string | Buffer | undefined} result @param {RecordedCommand[]} commands
+     */
+    async complete(claim, result, commands) {
+        // ioredis also sends commands again by itself, after it has reconnected.
+        const epoch = this.#db["connectionEpoch"];
+        for (let backoff, refusedSince, isAmbiguous = false; ; await (backoff ??= newBackoff()).pause()) {
+            try {
+                const [name, args] = result === undefined ? ["QACK", [claim.token]] : ["QCOMPLETE", [claim.token, result]];
+                await (commands.length === 0 ? this.#outbox.send(name, args) : this.#commit([name, [this.#queue, ...args]], commands));
+                return true;
+            } catch (error) {
+                if (isStaleToken(error) && (isAmbiguous || epoch !== this.#db["connectionEpoch"])) return this.#hasCompleted(claim, error);
+                if (isTransportError(error)) isAmbiguous = true;
+                else if (!isRefusal(error)) throw error;
+                else if (commands.length > 0) {
+                    const isOverdue = performance.now() - (refusedSince ??= performance.now()) >= this.#visibilityTimeout;
+                    if (this.state !== "running" || (isOverdue && claim.attempts < (claim.maxAttempts ?? Infinity))) {
+                        await this.release(claim, ["SILENT", "DELAY", REFUSED_DELAY_MS, "REASON", reasonOf(error)]);
+                        return false;
+                    }
+                } else if (isReply(error, /^OOM/)) {
+                    // The result is dropped. A queue that has filled the memory could otherwise never shrink.
+                    result = undefined;
+                }
+                this.#reportRetry(error);
+                if (!this.#mayRetry()) return false;
+            }
+        }
+    }
+
+    /** @param {Claim} claim @param {unknown} error */
+    fail(claim, error) {
+        return this.release(claim, failureWords(error, claim.usesStart));
+    }
+
+    /** If this fails, the job waits for its visibility timeout. @param {Claim} claim @param {Word[]} words */
+    async release(claim, words = ["SILENT"]) {
+        await this.#retry(() => this.#outbox.send("RELEASE", [claim.token, ...words])).catch((error) => isStaleToken(error) || this.#onError(error));
+    }
+
+    /** @param {Claim} claim @param {boolean} starts */
+    async #extend(claim, starts) {
+        if (!starts) {
+            return this.#outbox.send("EXTEND", [claim.token, this.#visibilityTimeout]).then(() => true, (error) => (isStaleToken(error) ? false : Promise.reject(error)));
+        }
+        const isHeld = Number(await this.#outbox.send("QSTART", [claim.token])) === 1;
+        claim.isCounted ||= isHeld;
+        return isHeld;
+    }
+
+    /** The acknowledgement comes first, which frees a place for a follow-up job. @param {RecordedCommand} acknowledgement @param {RecordedCommand[]} commands */
+    async #commit(acknowledgement, commands) {
+        /** @type {RecordedCommand[]} */
+        const all = (await supportsAtomic(this.#db)) ? [["ATOMIC", []], acknowledgement, ...commands] : [...commands, acknowledgement];
+        for (const [error] of await execute(replay(this.#db.multi(), all))) if (error) this.#onError(error);
+    }
+
+    /** Decides whether NOCLAIM was caused by an earlier acknowledgement whose reply was lost. @param {Claim} claim @param {unknown} error */
+    async #hasCompleted(claim, error) {
+        // The stale token can also be that of a lock in the transaction.
+        if (await this.#retry(() => this.#extend(claim, false)).catch(() => false)) throw error;
+        const job = asObject(await this.#retry(() => this.#db.call("QINFO", this.#queue, "ID", claim.uid)).catch(() => null));
+        return !job || job.state === "done" || Boolean(job.schedule || job.step);
+    }
+
+    /** @template T @param {() => Promise<T>} send @returns {Promise<T>} */
+    async #retry(send, isWanted = () => true) {
+        for (let backoff; ; ) {
+            try {
+                return await send();
+            } catch (error) {
+                if (!(isTransportError(error) || isReply(error, /^(NOREPLICAS|MISCONF|TRYAGAIN) /)) || !this.#mayRetry()) throw error;
+                this.#reportRetry(error);
+                await (backoff ??= newBackoff()).pause();
+                if (!isWanted()) throw error;
+            }
+        }
+    }
+
+    #mayRetry() {
+        return this.state === "running" || (this.state === "closing" && !isClosed(this.#db));
+    }
+
+    /** @param {unknown} error */
+    #reportRetry(error) {
+        if (this.state === "closed" || performance.now() < this.#nextErrorReport) return;
+        this.#nextErrorReport = performance.now() + ERROR_INTERVAL_MS;
+        this.#onError(error);
+    }
+}
+
+exports.Reporter = Reporter;
