@@ -129,14 +129,13 @@ async def test_a_failed_attempt_leaves_no_writes_and_a_lost_acknowledgement_coun
     run.relay.lose(b":77\r\n")
     async with run.working(queue, handle):
         assert await run(queue.result, "flaky") is None
-        for name, reason in (("always", "busy"), ("garbled", "deserialized"), ("unserializable", "serialized")):
+        for name, reason in (("always", "busy"), ("garbled", "deserialized"), ("unserializable", "serialized"), ("large", "at most 1 MiB")):
             with pytest.raises(package.JobFailed, match=reason):
                 await run(queue.result, name)
     assert (await run(db.hgetall, "done"), run.relay.lost) == ({"flaky": "77"}, 1)
-    assert "at most 1 MiB" in (await run(queue.job, "large")).reason
     dead = [job async for job in queue.jobs("dead")] if run.is_async else list(queue.jobs("dead"))
-    assert [(job.id, job.attempts) for job in dead] == [("garbled", 1), ("always", 3), ("unserializable", 1)]
-    assert (await run(queue.retry, "*"), await run(queue.cancel, "*")) == (3, 4)
+    assert {job.id: job.attempts for job in dead} == {"garbled": 1, "always": 3, "unserializable": 1, "large": 1}
+    assert (await run(queue.retry, "*"), await run(queue.cancel, "*")) == (4, 4)
 
 
 @both
@@ -146,9 +145,10 @@ async def test_a_worker_renews_its_claim_and_notices_its_loss(run, package, db):
 
     async def handle(job):
         job.transaction.set("written", 1)
-        await until(lambda: run.relay.requests.count(b"EXTEND") >= 2)
+        await until(lambda: run.relay.requests.count(b"\n%d\r" % job.token) >= 3)
         run.node.call("DEL", "q")
-        await until(lambda: job.is_lost)
+        with contextlib.suppress(asyncio.CancelledError):
+            await until(lambda: job.is_lost)
         ended.set()
 
     async with run.working(queue, handle, visibility_timeout=0.09):

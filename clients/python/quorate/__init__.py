@@ -8,10 +8,10 @@ Durations are in seconds.
 
 from .cache import cached
 from .connection import connect
-from .errors import EntriesLost, JobFailed, JobNotFound, LockLost, PermanentError, QuorateError, RetryAfter
+from .errors import EntriesLost, JobFailed, JobNotFound, LockLost, PermanentError, QuorateError, RetryAfter, TimeLimitExceeded
 from .jobs import Call, JobInfo, NewJob, Step
 from .lock import Lock
-from .queue import Queue
+from .queue import JobHandle, Queue, Task
 from .rate_limiter import Decision, RateLimiter
 from .retries import Redis
 from .serializers import JSON, Serializer
@@ -19,6 +19,7 @@ from .subscriber import Batch, Subscriber
 from .worker import Job, Worker
 
 __all__ = [
-    "JSON", "Batch", "Call", "Decision", "EntriesLost", "Job", "JobFailed", "JobInfo", "JobNotFound", "Lock", "LockLost", "NewJob", "PermanentError",
-    "Queue", "QuorateError", "RateLimiter", "Redis", "RetryAfter", "Serializer", "Step", "Subscriber", "Worker", "cached", "connect",
+    "JSON", "Batch", "Call", "Decision", "EntriesLost", "Job", "JobFailed", "JobHandle", "JobInfo", "JobNotFound", "Lock", "LockLost", "NewJob",
+    "PermanentError", "Queue", "QuorateError", "RateLimiter", "Redis", "RetryAfter", "Serializer", "Step", "Subscriber", "Task", "TimeLimitExceeded",
+    "Worker", "cached", "connect",
 ]

@@ -41,3 +41,7 @@ class RetryAfter(QuorateError):
 
     def __str__(self) -> str:
         return self.reason
+
+
+class TimeLimitExceeded(QuorateError):
+    """The reason of an attempt whose handler has run for longer than its `time_limit`."""

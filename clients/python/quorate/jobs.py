@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Any, Literal, TypedDict
 
-from ._protocol import Line, as_dict, ms, options, text
+from ._core.protocol import Line, as_dict, ms, options, text
 from .errors import JobFailed, JobNotFound
 from .serializers import Serializer
 
@@ -28,7 +28,7 @@ def _ms(seconds: float | None) -> int | None:
     return None if seconds is None else ms(seconds)
 
 
-def _task(data: Any, serializer: Serializer) -> Line:
+def _payload(data: Any, serializer: Serializer) -> Line:
     return [data.line, "CALL"] if isinstance(data, Call) else [serializer.dumps(data)]
 
 
@@ -45,6 +45,9 @@ class JobOptions(TypedDict, total=False):
     cron: str | None
     timezone: str | None
     after: list[str]
+    task: str | None
+    tries: int | None
+    backoff: float | None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -67,14 +70,20 @@ class NewJob:
     timezone: str | None = None
     after: list[str] = dataclasses.field(default_factory=list)
     """The IDs of the jobs that must complete first."""
+    task: str | None = None
+    """The name of the task that handles the job."""
+    tries: int | None = None
+    """This and `backoff` override the settings of the queue."""
+    backoff: float | None = None
 
     def line(self, queue: str, serializer: Serializer) -> Line:
         if isinstance(self.after, str):
             raise TypeError("after must be a list of job IDs")
         return [
-            *("QADD", queue, *_task(self.data, serializer)),
+            *("QADD", queue, *_payload(self.data, serializer)),
             *options(ID=self.id, GROUP=self.group, PRIORITY=self.priority, WITHIN=_ms(self.within)),
-            *options(EVERY=_ms(self.every), CRON=self.cron, TZ=self.timezone, DELAY=_ms(self.delay)),
+            *options(EVERY=_ms(self.every), CRON=self.cron, TZ=self.timezone, DELAY=_ms(self.delay and max(self.delay, 0))),
+            *options(TASK=self.task, TRIES=self.tries, BACKOFF=_ms(self.backoff)),
             *(word for job_id in self.after for word in ("AFTER", job_id)),
             *(["REPLACE"] if self.replace else []),
         ]
@@ -92,9 +101,9 @@ class Step:
     undo_group: str | None = None
 
     def words(self, serializer: Serializer) -> Line:
-        words = ["STEP", *_task(self.data, serializer), *options(GROUP=self.group, WITHIN=_ms(self.within))]
+        words = ["STEP", *_payload(self.data, serializer), *options(GROUP=self.group, WITHIN=_ms(self.within))]
         if self.undo is not None:
-            words += ["UNDO", *_task(self.undo, serializer), *options(GROUP=self.undo_group or self.group)]
+            words += ["UNDO", *_payload(self.undo, serializer), *options(GROUP=self.undo_group or self.group)]
         return words
 
 
@@ -136,6 +145,11 @@ class JobInfo:
         self.payload: bytes = fields["job"]
         self.attempts: int = fields["tries"]
         self.due: float = fields["due-ms"] / 1000
+        # Before cluster version 8, these are empty.
+        self.uid, self.task, self.trace = (text(fields.get(name) or "") for name in ("uid", "task", "trace"))
+        self.max_attempts: int | None = fields.get("max-tries")
+        self.inputs = [text(uid) for uid in fields.get("inputs") or ()]
+        """The UIDs of the job's dependencies."""
 
     @property
     def data(self) -> Any:
@@ -155,9 +169,9 @@ class JobInfo:
 
 
 def is_done(job_id: str, job: JobInfo | None) -> bool:
-    """Whether a job has completed. Raises an error if it never will."""
+    """Whether a job, or a run of a recurring job, has completed. Raises an error if it never will."""
     if job is None:
         raise JobNotFound(f"the queue has no job {job_id}")
     if job.state in ("dead", "undone"):
         raise JobFailed(job_id, job.reason)
-    return job.state == "done"
+    return job.state == "done" or bool(job.schedule) and job._fields.get("result") is not None

@@ -2,90 +2,63 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Any, Unpack
 
 import redis
 
-from ._protocol import RAW, Deadline, as_dict, pauses, text
-from .jobs import JobInfo, JobOptions, NewJob, Settings, State, Step, is_done, settings_line
-from .serializers import JSON, Serializer
+from ._core.queue import BaseJobHandle, BaseQueue, BaseTask
+from ._runtime import THREADS, blocking, run
+from .jobs import JobInfo, JobOptions, State
 from .worker import Job, Worker, WorkerOptions
 
 
-class Queue:
+class JobHandle(BaseJobHandle):
+    """The job with the UID `uid`. It never refers to another job with the same ID."""
+
+    result = blocking(BaseJobHandle._result)
+    info = blocking(BaseJobHandle._info)
+    cancel = blocking(BaseJobHandle._cancel)
+
+
+class Task(BaseTask):
+    """A handler that `Queue.task` has registered under `name`. A call runs it directly."""
+
+    add = blocking(BaseTask._add)
+
+    def submit(self, data: Any = None, **options: Unpack[JobOptions]) -> JobHandle:
+        """Like `Queue.submit`, for a job of this task."""
+        return JobHandle(self._queue, run(self._submit(data, options)))
+
+
+class Queue(BaseQueue[redis.Redis, Task]):
     """The queue at the key `name`. `serializer` encodes job data, results and progress."""
 
-    def __init__(self, db: redis.Redis, name: str, *, serializer: Serializer = JSON) -> None:
-        self.db, self.name, self.serializer = db, name, serializer
+    _runtime, _task_class = THREADS, Task
 
-    def add(self, data: Any, **options: Unpack[JobOptions]) -> str | None:
-        """Adds a job and returns its ID. Returns None if a job with this ID is already waiting."""
-        job_id = self.db.execute_command(*NewJob(data, **options).line(self.name, self.serializer))
-        return None if job_id is None else text(job_id)
+    add = blocking(BaseQueue._add)
+    add_many = blocking(BaseQueue._add_many)
+    add_saga = blocking(BaseQueue._add_saga)
+    job = blocking(BaseQueue._job)
+    result = blocking(BaseQueue._result)
+    counts = blocking(BaseQueue._counts)
+    configure = blocking(BaseQueue._configure)
+    cancel = blocking(BaseQueue._cancel)
+    retry = blocking(BaseQueue._retry)
+    pause = blocking(BaseQueue._pause)
+    resume = blocking(BaseQueue._resume)
 
-    def add_to(self, transaction: redis.client.Pipeline, data: Any, **options: Unpack[JobOptions]) -> None:
-        """Adds a job when `transaction` is executed, such as that of another job."""
-        transaction.execute_command(*NewJob(data, **options).line(self.name, self.serializer))
-
-    def add_many(self, jobs: Iterable[NewJob]) -> list[str | None]:
-        """Adds jobs in one transaction. If the server refuses one of them, it adds the others, and this method raises the error."""
-        with self.db.pipeline() as transaction:
-            for job in jobs:
-                transaction.execute_command(*job.line(self.name, self.serializer))
-            return [None if job_id is None else text(job_id) for job_id in transaction.execute()]
-
-    def add_saga(self, saga_id: str, steps: Iterable[Step]) -> bool:
-        """Starts a saga. Returns False if the queue has a running or a retained saga with this ID."""
-        words = [word for step in steps for word in step.words(self.serializer)]
-        return self.db.execute_command("QSAGA", self.name, saga_id, *words) is not None
-
-    def worker(self, handler: Callable[[Job], Any], **options: Unpack[WorkerOptions]) -> Worker:
-        """Returns a worker that has not started yet."""
-        return Worker(self.db, self.name, handler, serializer=self.serializer, **options)
-
-    def job(self, job_id: str) -> JobInfo | None:
-        reply = self.db.execute_command("QINFO", self.name, "ID", job_id, **RAW)
-        return None if reply is None else JobInfo(reply, self.serializer)
-
-    def result(self, job_id: str, timeout: float | None = None) -> Any:
-        """Polls until a job or a saga has completed, and returns its result. Raises JobFailed, JobNotFound or TimeoutError."""
-        deadline, waits = Deadline(timeout), pauses(0.005, 0.5)
-        while not is_done(job_id, job := self.job(job_id)):
-            if not deadline.left():
-                raise TimeoutError(f"job {job_id} has not completed")
-            time.sleep(min(next(waits), deadline.left()))
-        return job and job.result
+    def submit(self, data: Any, **options: Unpack[JobOptions]) -> JobHandle:
+        """Adds a job and returns its handle. If a job with this ID is already waiting, it returns the handle of that job."""
+        return JobHandle(self, run(self._submit(data, options)))
 
     def jobs(self, state: State) -> Iterator[JobInfo]:
         """Iterates over the jobs in a state."""
         cursor = b"0"
-        while page := self.db.execute_command("QINFO", self.name, "LIST", state, cursor, "COUNT", 100, **RAW):
-            for reply in page[1]:
-                yield JobInfo(reply, self.serializer)
-            if (cursor := page[0]) == b"0":
-                return
+        while cursor:
+            page, cursor = run(self._page(state, cursor))
+            yield from page
 
-    def counts(self) -> dict[str, int]:
-        """The reply of QINFO. It is empty if the queue does not exist."""
-        return as_dict(self.db.execute_command("QINFO", self.name) or [])
-
-    def configure(self, **settings: Unpack[Settings]) -> None:
-        """Changes settings of the queue. The others keep their values."""
-        if settings:
-            self.db.execute_command(*settings_line(self.name, settings))
-
-    def cancel(self, job_id: str) -> int:
-        """Cancels a job, a schedule or a saga. Returns the number of jobs that changed. `*` stands for up to 10,000 jobs."""
-        return int(self.db.execute_command("QJOB", "CANCEL", self.name, job_id))
-
-    def retry(self, job_id: str) -> int:
-        """Requeues a dead-letter job. Returns the number of jobs that changed. `*` stands for up to 10,000 jobs."""
-        return int(self.db.execute_command("QJOB", "RETRY", self.name, job_id))
-
-    def pause(self) -> None:
-        self.db.execute_command("QJOB", "PAUSE", self.name, "*")
-
-    def resume(self) -> None:
-        self.db.execute_command("QJOB", "RESUME", self.name, "*")
+    def worker(self, handler: Callable[[Job], Any] | None = None, **options: Unpack[WorkerOptions]) -> Worker:
+        """Returns a worker that has not started yet. It runs the registered tasks, and passes all other jobs to `handler`."""
+        return Worker(self.db, self.name, handler, serializer=self.serializer, _tasks=self._tasks, **options)

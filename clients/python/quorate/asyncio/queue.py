@@ -2,90 +2,64 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Callable
 from typing import Any, Unpack
 
 import redis.asyncio
 
-from .._protocol import RAW, Deadline, as_dict, pauses, text
-from ..jobs import JobInfo, JobOptions, NewJob, Settings, State, Step, is_done, settings_line
-from ..serializers import JSON, Serializer
+from .._core.queue import BaseJobHandle, BaseQueue, BaseTask
+from ..jobs import JobInfo, JobOptions, State
+from ._runtime import ASYNCIO
 from .worker import Job, Worker, WorkerOptions
 
 
-class Queue:
-    """The queue at the key `name`. `serializer` encodes job data, results and progress."""
+class JobHandle(BaseJobHandle):
+    """The job with the UID `uid`. It never refers to another job with the same ID."""
 
-    def __init__(self, db: redis.asyncio.Redis, name: str, *, serializer: Serializer = JSON) -> None:
-        self.db, self.name, self.serializer = db, name, serializer
+    result = BaseJobHandle._result
+    info = BaseJobHandle._info
+    cancel = BaseJobHandle._cancel
 
-    async def add(self, data: Any, **options: Unpack[JobOptions]) -> str | None:
-        """Adds a job and returns its ID. Returns None if a job with this ID is already waiting."""
-        job_id = await self.db.execute_command(*NewJob(data, **options).line(self.name, self.serializer))
-        return None if job_id is None else text(job_id)
 
-    def add_to(self, transaction: redis.asyncio.client.Pipeline, data: Any, **options: Unpack[JobOptions]) -> None:
-        """Adds a job when `transaction` is executed, such as that of another job."""
-        transaction.execute_command(*NewJob(data, **options).line(self.name, self.serializer))
+class Task(BaseTask):
+    """A handler that `Queue.task` has registered under `name`. A call runs it directly."""
 
-    async def add_many(self, jobs: Iterable[NewJob]) -> list[str | None]:
-        """Adds jobs in one transaction. If the server refuses one of them, it adds the others, and this method raises the error."""
-        async with self.db.pipeline() as transaction:
-            for job in jobs:
-                transaction.execute_command(*job.line(self.name, self.serializer))
-            return [None if job_id is None else text(job_id) for job_id in await transaction.execute()]
+    add = BaseTask._add
 
-    async def add_saga(self, saga_id: str, steps: Iterable[Step]) -> bool:
-        """Starts a saga. Returns False if the queue has a running or a retained saga with this ID."""
-        words = [word for step in steps for word in step.words(self.serializer)]
-        return await self.db.execute_command("QSAGA", self.name, saga_id, *words) is not None
+    async def submit(self, data: Any = None, **options: Unpack[JobOptions]) -> JobHandle:
+        """Like `Queue.submit`, for a job of this task."""
+        return JobHandle(self._queue, await self._submit(data, options))
 
-    def worker(self, handler: Callable[[Job], Awaitable[Any]], **options: Unpack[WorkerOptions]) -> Worker:
-        """Returns a worker that has not started yet."""
-        return Worker(self.db, self.name, handler, serializer=self.serializer, **options)
 
-    async def job(self, job_id: str) -> JobInfo | None:
-        reply = await self.db.execute_command("QINFO", self.name, "ID", job_id, **RAW)
-        return None if reply is None else JobInfo(reply, self.serializer)
+class Queue(BaseQueue[redis.asyncio.Redis, Task]):
+    """Like `quorate.Queue`."""
 
-    async def result(self, job_id: str, timeout: float | None = None) -> Any:
-        """Polls until a job or a saga has completed, and returns its result. Raises JobFailed, JobNotFound or TimeoutError."""
-        deadline, waits = Deadline(timeout), pauses(0.005, 0.5)
-        while not is_done(job_id, job := await self.job(job_id)):
-            if not deadline.left():
-                raise TimeoutError(f"job {job_id} has not completed")
-            await asyncio.sleep(min(next(waits), deadline.left()))
-        return job and job.result
+    _runtime, _task_class = ASYNCIO, Task
+
+    add = BaseQueue._add
+    add_many = BaseQueue._add_many
+    add_saga = BaseQueue._add_saga
+    job = BaseQueue._job
+    result = BaseQueue._result
+    counts = BaseQueue._counts
+    configure = BaseQueue._configure
+    cancel = BaseQueue._cancel
+    retry = BaseQueue._retry
+    pause = BaseQueue._pause
+    resume = BaseQueue._resume
+
+    async def submit(self, data: Any, **options: Unpack[JobOptions]) -> JobHandle:
+        """Adds a job and returns its handle. If a job with this ID is already waiting, it returns the handle of that job."""
+        return JobHandle(self, await self._submit(data, options))
 
     async def jobs(self, state: State) -> AsyncIterator[JobInfo]:
         """Iterates over the jobs in a state."""
         cursor = b"0"
-        while page := await self.db.execute_command("QINFO", self.name, "LIST", state, cursor, "COUNT", 100, **RAW):
-            for reply in page[1]:
-                yield JobInfo(reply, self.serializer)
-            if (cursor := page[0]) == b"0":
-                return
+        while cursor:
+            page, cursor = await self._page(state, cursor)
+            for job in page:
+                yield job
 
-    async def counts(self) -> dict[str, int]:
-        """The reply of QINFO. It is empty if the queue does not exist."""
-        return as_dict(await self.db.execute_command("QINFO", self.name) or [])
-
-    async def configure(self, **settings: Unpack[Settings]) -> None:
-        """Changes settings of the queue. The others keep their values."""
-        if settings:
-            await self.db.execute_command(*settings_line(self.name, settings))
-
-    async def cancel(self, job_id: str) -> int:
-        """Cancels a job, a schedule or a saga. Returns the number of jobs that changed. `*` stands for up to 10,000 jobs."""
-        return int(await self.db.execute_command("QJOB", "CANCEL", self.name, job_id))
-
-    async def retry(self, job_id: str) -> int:
-        """Requeues a dead-letter job. Returns the number of jobs that changed. `*` stands for up to 10,000 jobs."""
-        return int(await self.db.execute_command("QJOB", "RETRY", self.name, job_id))
-
-    async def pause(self) -> None:
-        await self.db.execute_command("QJOB", "PAUSE", self.name, "*")
-
-    async def resume(self) -> None:
-        await self.db.execute_command("QJOB", "RESUME", self.name, "*")
+    def worker(self, handler: Callable[[Job], Any] | None = None, **options: Unpack[WorkerOptions]) -> Worker:
+        """Returns a worker that has not started yet. It runs the registered tasks, and passes all other jobs to `handler`."""
+        return Worker(self.db, self.name, handler, serializer=self.serializer, _tasks=self._tasks, **options)

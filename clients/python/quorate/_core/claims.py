@@ -1,0 +1,56 @@
+"""Idempotent claims: after an error, the next request gets the jobs of a reply that was lost."""
+
+import os
+import time
+from typing import Any
+
+import redis
+
+from .client import Client
+from .protocol import Line, block_ms, error_code, is_unavailable, is_unsupported, ms, options
+
+
+class Claimer:
+    def __init__(self, client: Client, queue: str, visibility_timeout: float, group: str | None) -> None:
+        self._client, self._queue = client, queue
+        self._line = ["QPOP", queue, ms(visibility_timeout), *options(GROUP=group)]
+        self._request_id = ""
+        # Without QSTART: the ONCE session, its last number, and the request that has no reply yet, with the time of its first attempt.
+        self._session: int | None = None
+        self._number = 0
+        self._has_sessions = True
+        self._unanswered: tuple[Line, float] | None = None
+
+    async def claim(self, count: int) -> tuple[list[Any], float]:
+        """Waits briefly for jobs. Also returns a time that is not after the start of their visibility timeout."""
+        line = [*self._line, "COUNT", count, "BLOCK", block_ms(self._client.db)]
+        if self._unanswered or not await self._client.supports("QSTART", self._queue, 1):
+            return await self._claim_in_session(line)
+        self._request_id, sent = self._request_id or os.urandom(16).hex(), time.monotonic()
+        if jobs := await self._client.idempotent(*line, "REQUEST", self._request_id):
+            self._request_id = ""
+        return jobs or [], sent
+
+    async def _claim_in_session(self, line: Line) -> tuple[list[Any], float]:
+        line, sent = self._unanswered = self._unanswered or ([*await self._next_number(), *line], time.monotonic())
+        try:
+            jobs = await self._client.idempotent(*line)
+        except redis.ResponseError as error:
+            if not is_unavailable(error):
+                self._unanswered = None
+            if error_code(error) in ("FORGOTTEN", "NOPERM"):
+                self._session = None
+            raise
+        self._unanswered = None
+        return jobs or [], sent
+
+    async def _next_number(self) -> Line:
+        if self._session is None and self._has_sessions:
+            try:
+                self._session = await self._client.idempotent("ONCE")
+            except redis.ResponseError as error:
+                if is_unavailable(error):
+                    raise
+                self._has_sessions = not is_unsupported(error)
+        self._number += 1
+        return [] if self._session is None else ["ONCE", self._session, self._number]

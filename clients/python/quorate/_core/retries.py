@@ -1,0 +1,151 @@
+"""The methods of redis-py's client and pipeline that give each write a number in a ONCE session."""
+
+import functools
+import os
+import weakref
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+import redis
+
+from .._process.fork import on_fork
+from .blocking import allow_blocking
+from .protocol import Command, name_of, words
+from .runtime import Runtime
+from .sessions import CHANGES_CONNECTION, CHANGES_USER, Batches, Call, Kind, Sessions, kinds_of, one_caller_first
+
+
+class NumberedClient:
+    """A mixin for a client class."""
+
+    _runtime: Runtime
+
+    def __init__(self, *args: Any, **options: Any) -> None:
+        self._sessions = Sessions(self._runtime)
+        self._kinds: dict[str, Kind] | None = None
+        super().__init__(*args, **options)
+        _clients.add(self)
+
+    @property
+    def _base(self) -> Any:
+        return super()
+
+    async def _number_command(self, execute: Callable[..., Any], args: Sequence[Any], options: dict[str, Any]) -> Any:
+        sessions, name = self._own_sessions(), name_of(args)
+        call = Call(sessions) if await self._kind(name) is Kind.WRITE else None
+        try:
+            return await self._runtime.resolve(execute(*args, once=call, **options))
+        finally:
+            if call:
+                call.finish()
+            if name in CHANGES_USER:
+                sessions.discard()
+
+    def _send_command_parse_response(self, conn: Any, command_name: Any, *args: Any, **options: Any) -> Any:
+        """redis-py calls this for each attempt. A session is opened on the command's connection, so both have the same user."""
+        send, runtime, command = self._base._send_command_parse_response, self._runtime, name_of(args)
+        call: Call | None = options.pop("once", None)
+        if command in ("multi", "exec", "discard", "reset"):
+            conn.quorate_in_multi = command == "multi"
+        waiting = allow_blocking(runtime, self, conn, [(command, args)])
+        if call is None or getattr(conn, "quorate_in_multi", False):
+            return send(waiting, command_name, *args, **options)
+        return runtime.drive(call.run(
+            lambda: runtime.resolve(send(conn, "ONCE", "ONCE")),
+            lambda prefix: runtime.resolve(send(waiting, command_name, *prefix, *words(args), **options)),
+        ))
+
+    async def _kind(self, name: str) -> Kind:
+        # These must work before the client has authenticated, when COMMAND does not.
+        if name in CHANGES_CONNECTION:
+            return Kind.OTHER
+        if self._kinds is None:
+            async with one_caller_first(self._runtime, self._sessions.classifying):
+                self._kinds = self._kinds or kinds_of(await self._runtime.resolve(self._base.execute_command("COMMAND")))
+        return self._kinds.get(name, Kind.OTHER)
+
+    def _own_sessions(self) -> Sessions:
+        # A server that forks in C need not run Python's fork handlers.
+        if self._sessions.pid != os.getpid():
+            self._runtime.forget_connections(self)
+            self._sessions = Sessions(self._runtime)
+        return self._sessions
+
+
+class NumberedPipeline:
+    """A mixin for a pipeline class. redis-py calls one of the two `_execute` methods for each attempt."""
+
+    quorate_is_idempotent = False
+    """Set on a pipeline that needs no numbers."""
+
+    if TYPE_CHECKING:
+        command_stack: Any
+        watching: bool
+
+    def __init__(self, client: Any, transaction: Any, shard_hint: Any) -> None:
+        client._own_sessions()
+        self._base.__init__(client.connection_pool, client.response_callbacks, transaction, shard_hint)
+        self._client: NumberedClient = client
+        self._runtime: Runtime = client._runtime
+
+    @property
+    def _base(self) -> Any:
+        return super()
+
+    async def _number_commands(self, execute: Callable[[bool], Any], raise_on_error: bool) -> list[Any]:
+        sessions = self._client._own_sessions()
+        self._names = names = [name_of(args) for args, _ in self.command_stack]
+        is_plain = self.quorate_is_idempotent or self.watching or not CHANGES_CONNECTION.isdisjoint(names)
+        self._call = Call(sessions)
+        self._batches = Batches(names, [] if is_plain else [await self._client._kind(name) for name in names], self._call)
+        try:
+            replies: list[Any] = await self._runtime.resolve(execute(raise_on_error))
+            return replies
+        finally:
+            self._call.finish()
+            del self._batches
+            if not CHANGES_USER.isdisjoint(names):
+                sessions.discard()
+
+    def _send_command_parse_response(self, conn: Any, command_name: Any, *args: Any, **options: Any) -> Any:
+        """Sends a command between WATCH and MULTI."""
+        waiting = allow_blocking(self._runtime, self, conn, [(name_of(args), args)])
+        return self._base._send_command_parse_response(waiting, command_name, *args, **options)
+
+    def _execute_transaction(self, connection: Any, commands: Any, raise_on_error: bool) -> Any:
+        if not self._batches.is_numbered:
+            return self._base._execute_transaction(connection, commands, raise_on_error)
+
+        async def send(number: Sequence[Any]) -> Any:
+            return (await self._runtime.resolve(self._base._execute_transaction(connection, [*commands, (number, {})], raise_on_error)))[:-1]
+
+        return self._runtime.drive(self._call.run(functools.partial(self._open_session, connection), send))
+
+    def _execute_pipeline(self, connection: Any, commands: Any, raise_on_error: bool) -> Any:
+        waiting = allow_blocking(self._runtime, self, connection, zip(self._names, (args for args, _ in commands)))
+        if not self._batches.has_writes:
+            return self._base._execute_pipeline(waiting, commands, raise_on_error)
+        return self._runtime.drive(self._send_batches(waiting, commands, raise_on_error))
+
+    async def _open_session(self, connection: Any) -> Any:
+        return await self._runtime.resolve(self._base._send_command_parse_response(connection, "ONCE", "ONCE"))
+
+    async def _send_batches(self, connection: Any, commands: list[Command], raise_on_error: bool) -> list[Any]:
+        batches, resolve, parse = self._batches, self._runtime.resolve, self._base.parse_response
+        while batches.advance():
+            numbers = await self._call.attempt(len(batches.writes()), functools.partial(self._open_session, connection))
+            await resolve(connection.send_packed_command(connection.pack_commands(batches.lines(commands, numbers))))
+            for at in batches.pending:
+                args, options = commands[at]
+                try:
+                    batches.replies[at] = await resolve(parse(connection, args[0], **options))
+                except redis.ResponseError as error:
+                    batches.replies[at] = error
+            batches.settle()
+        if raise_on_error:
+            self._base.raise_first_error(commands, batches.replies)
+        return batches.replies
+
+
+_clients: weakref.WeakSet[NumberedClient] = weakref.WeakSet()
+on_fork(after_in_child=lambda: [client._own_sessions() for client in list(_clients)])

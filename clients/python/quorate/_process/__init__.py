@@ -1,0 +1,1 @@
+"""What concerns the whole process: forks, signals and child processes."""
