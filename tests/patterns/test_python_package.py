@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import inspect
 import pickle
+import socket
 import time
 
 import pytest
@@ -21,7 +22,9 @@ class Flavor:
     def __init__(self, is_async, port):
         self.is_async, self.package = is_async, quorate.asyncio if is_async else quorate
         # Nothing listens on the first address.
-        self.db = self.package.connect("127.0.0.1:1", f"127.0.0.1:{port}", decode_responses=True)
+        self.refusing = socket.socket()
+        self.refusing.bind(("127.0.0.1", 0))
+        self.db = self.package.connect(f"127.0.0.1:{self.refusing.getsockname()[1]}", f"127.0.0.1:{port}", decode_responses=True)
 
     async def __call__(self, function, *args, **options):
         result = function(*args, **options) if self.is_async else await asyncio.to_thread(function, *args, **options)
@@ -62,6 +65,7 @@ def both(scenario):
                 await asyncio.wait_for(scenario(run, run.package, run.db), PATIENCE)
             finally:
                 await run(run.db.aclose if is_async else run.db.close)
+                run.refusing.close()
 
         asyncio.run(main())
 

@@ -81,6 +81,13 @@ class _Threads:
     async def resolve(self, returned: Any) -> Any:
         return returned
 
+    def observe(self, method: Callable[[], Any], on_error: Callable[[Exception], None]) -> Any:
+        try:
+            return method()
+        except Exception as error:
+            on_error(error)
+            raise
+
     async def request(self, returned: Any) -> Any:
         if inspect.isawaitable(returned):
             raise _refusal(returned)

@@ -12,7 +12,7 @@ def connect(*nodes: str, discover: bool = True, **options: Any) -> Redis:
     """Returns a client with idempotent retries. A node is `host:port`, `redis://user:password@host:port/0` or, for TLS, `rediss://…`.
 
     With `discover`, the client learns the other nodes of the cluster, and uses them when the given ones fail. `options` are those of
-    redis-py's client, and override those of a URL.
+    redis-py's client. As in `redis.from_url`, the options in a URL override them.
     """
     db: Redis = open_client(Redis, redis.Redis, nodes, discover, options)
     return db

@@ -86,7 +86,7 @@ class BaseCached:
         policy = self._policy
         if policy.fail_open and self._client.key() in _overdue.get():
             return _Entry()
-        turn = Turn[_Entry](self._client, Deadline(2 * policy.lease), "cache", key, policy.stale, policy.fail_open)
+        turn: Turn[_Entry] = Turn(self._client, Deadline(2 * policy.lease), "cache", key, policy.stale, policy.fail_open)
         return await turn.take(lambda: self._read(key, turn), lambda entry: self._release(key, entry)) or _Entry()
 
     async def _read(self, key: str, turn: Turn[_Entry]) -> _Entry:

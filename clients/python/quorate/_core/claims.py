@@ -21,11 +21,14 @@ class Claimer:
         self._has_sessions = True
         self._unanswered: tuple[Line, float] | None = None
 
-    async def claim(self, count: int) -> tuple[list[Any], float]:
+    async def claim(self, count: int, has_tasks: bool) -> tuple[list[Any], float]:
         """Waits briefly for jobs. Also returns a time that is not after the start of their visibility timeout."""
         line = [*self._line, "COUNT", count, "BLOCK", block_ms(self._client.db)]
+        # Only the reply to REQUEST names the task of a job, so a worker with tasks gets the error of the server instead of the fallback.
         if self._unanswered or not await self._client.supports("QSTART", self._queue, 1):
-            return await self._claim_in_session(line)
+            if self._unanswered or not has_tasks:
+                return await self._claim_in_session(line)
+            await self._client.idempotent("QSTART", self._queue, 1)
         self._request_id, sent = self._request_id or os.urandom(16).hex(), time.monotonic()
         if jobs := await self._client.idempotent(*line, "REQUEST", self._request_id):
             self._request_id = ""

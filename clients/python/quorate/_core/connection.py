@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import inspect
 import math
 import time
@@ -28,7 +29,7 @@ _connections: PerProcess[weakref.WeakValueDictionary[int, NodeConnection]] = Per
 def open_client(kind: Any, base: type, nodes: Sequence[str], discover: bool, options: dict[str, Any]) -> Any:
     """Creates a client of the class `kind`, which extends the class `base` of redis-py."""
     addresses, url_options = parse_nodes(nodes, inspect.signature(vars(base)["__init__"]).parameters)
-    db = kind(host=addresses[0][0], port=addresses[0][1], **_DEFAULTS | url_options | options)
+    db = kind(host=addresses[0][0], port=addresses[0][1], **_DEFAULTS | options | url_options)
     pool = db.connection_pool
     pool.connection_class = type("Connection", (NodeConnection, pool.connection_class), {"nodes": Nodes(addresses, discover), "runtime": kind._runtime})
     return db
@@ -82,7 +83,7 @@ class NodeConnection:
     probed_node: Address | None = None
     _connect_callbacks: list[object]
     _opened_at = math.inf
-    _has_replied = False
+    _is_established = False
 
     @property
     def _base(self) -> Any:
@@ -104,7 +105,8 @@ class NodeConnection:
         return self.runtime.drive(self._send(command, check_health))
 
     def read_response(self, *args: Any, **options: Any) -> Any:
-        return self.runtime.drive(self._read(args, options))
+        on_error = self._on_read_error if options.get("disconnect_on_error", True) else self._on_wait_error
+        return self.runtime.observe(functools.partial(self._base.read_response, *args, **options), on_error)
 
     async def _reconnect(self) -> None:
         await self.runtime.resolve(self._base.disconnect(nowait=True))
@@ -112,7 +114,7 @@ class NodeConnection:
 
     async def _open(self) -> Any:
         self.host, self.port = self.node = self.probed_node or self.nodes.current
-        self._opened_at, self._has_replied = time.monotonic(), False
+        self._opened_at, self._is_established = time.monotonic(), False
         try:
             socket = await self.runtime.resolve(self._base._connect())
         except OSError as error:
@@ -132,6 +134,7 @@ class NodeConnection:
                 raise
             self.nodes.fail(self.node)
             raise redis.ConnectionError(f"cannot use the discovered address {self.host}:{self.port}: {error}") from error
+        self._is_established = True
 
     async def _cluster_nodes(self) -> str:
         await self.runtime.resolve(self._base.send_command("CLUSTER", "NODES", check_health=False))
@@ -156,24 +159,21 @@ class NodeConnection:
             await self.runtime.resolve(self._base.disconnect(nowait=True))
             raise
 
-    async def _read(self, args: Sequence[Any], options: dict[str, Any]) -> Any:
-        try:
-            reply = await self.runtime.resolve(self._base.read_response(*args, **options))
-        except Exception as error:
-            # A reader that keeps its connection after a timeout expects silence.
-            if options.get("disconnect_on_error", True) or not isinstance(error, redis.TimeoutError):
-                self._report(error)
-            # A node that stops ends its blocked commands. This error makes redis-py send the command again.
-            if error_code(error) == "UNBLOCKED" and is_unavailable(error):
-                raise redis.ConnectionError(str(error)) from error
-            raise
-        self._has_replied = True
-        return reply
+    def _on_read_error(self, error: Exception) -> None:
+        self._report(error)
+        # A node that stops ends its blocked commands. This error makes redis-py send the command again.
+        if error_code(error) == "UNBLOCKED" and is_unavailable(error):
+            raise redis.ConnectionError(str(error)) from error
+
+    def _on_wait_error(self, error: Exception) -> None:
+        """A reader that keeps its connection after a timeout expects silence."""
+        if not isinstance(error, redis.TimeoutError):
+            self._on_read_error(error)
 
     def _report(self, error: BaseException) -> None:
         if self.probed_node or not (isinstance(error, OSError) or is_unavailable(error)):
             return
-        if type(error) is redis.ConnectionError and self._has_replied or str(error).startswith(("HELD", "OVERLOADED", "REGION")):
+        if type(error) is redis.ConnectionError and self._is_established or str(error).startswith(("HELD", "OVERLOADED", "REGION")):
             self.nodes.rotate(self.node)
         else:
             self.nodes.fail(self.node)

@@ -14,7 +14,7 @@ import redis
 from ..errors import PermanentError, RetryAfter
 from ..serializers import Serializer
 from .client import Client, Transaction
-from .protocol import Line, is_transport_error, log, ms, options, pauses, text
+from .protocol import Line, is_backpressure, is_transport_error, log, ms, options, pauses, text
 from .runtime import Cancel, Runtime
 
 _DELAY_SECONDS_MAX = 366 * 86_400
@@ -63,6 +63,9 @@ class BaseJob:
                 await Client(self._runtime, self._db).command("QPROGRESS", self.queue, self.token, self._serializer.dumps(value))
                 return
             except redis.RedisError as error:
+                if is_backpressure(error):
+                    log.warning("the progress of job %s of %s is dropped: %s", self.id, self.queue, error)
+                    return
                 if self.is_lost or not is_transport_error(error):
                     raise
             await self._runtime.sleep(pause)

@@ -44,6 +44,9 @@ def parse_nodes(nodes: Sequence[str], known_options: Collection[str]) -> tuple[l
                 warnings.warn(f"the URL has an unknown option: {name}", stacklevel=4)
             elif options.setdefault(name, value) != value:
                 raise ValueError(f"the URLs differ in the option {name}")
+    # redis:// does not turn off TLS that the caller has asked for.
+    if not options.get("ssl", True):
+        del options["ssl"]
     return addresses, options
 
 

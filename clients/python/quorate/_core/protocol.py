@@ -1,5 +1,6 @@
 """Conversions between Python and the server's commands and replies, and the timing of repeated requests."""
 
+import functools
 import itertools
 import logging
 import math
@@ -51,7 +52,13 @@ def words(args: Sequence[Any]) -> Line:
 
 
 def name_of(args: Sequence[Any]) -> str:
-    return b"".join(words(args[:1])[:1]).decode("latin-1").lower()
+    """The name of a command, in lower case."""
+    return _first_word(args[0] if isinstance(args[0], str) else bytes(args[0]))
+
+
+@functools.lru_cache(maxsize=512)
+def _first_word(argument: str | bytes) -> str:
+    return b"".join(words([argument])[:1]).decode("latin-1").lower()
 
 
 def error_code(error: object) -> str:

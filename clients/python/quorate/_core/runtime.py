@@ -37,6 +37,9 @@ class Runtime(Protocol):
     async def resolve(self, returned: Any) -> Any:
         """The reverse of `drive`."""
 
+    def observe(self, method: Callable[[], Any], on_error: Callable[[Exception], None]) -> Any:
+        """Calls a method of redis-py, and passes its exception to `on_error` before raising it. It is cheaper than `drive`."""
+
     async def request(self, returned: Any) -> Any:
         """Like `resolve`, and raises a cancellation that redis-py has swallowed."""
 

@@ -8,7 +8,7 @@ import redis
 from ..errors import EntriesLost
 from .client import Client, Transaction
 from .handlers import call_handler, check_handler
-from .protocol import Line, block_ms, error_code, is_stale_token, is_unavailable, log, name_of, pauses, text
+from .protocol import Line, block_ms, error_code, is_stale_token, is_unavailable, log, pauses, text
 from .runtime import Runtime
 
 Db = TypeVar("Db")
@@ -77,21 +77,19 @@ class BaseSubscriber(Generic[Db]):
             raise
 
     async def _commit(self, transaction: Transaction, acknowledgement: Line, resends: bool) -> None:
-        # The position must not move past an entry whose job a full queue has refused.
-        adds_jobs, waits = any(name_of(args) in ("qadd", "qsaga") for args, _ in transaction.commands), pauses()
-        while True:
+        for pause in pauses():
             try:
-                is_atomic = adds_jobs and await self._client.supports("ATOMIC")
-                await transaction.execute([["ATOMIC"]] if is_atomic else [], [acknowledgement], raise_on_error=True)
+                await transaction.execute(after=[acknowledgement], raise_on_error=True)
                 return
             except redis.RedisError as error:
                 # An earlier attempt, or another process with the same name, has committed the batch.
                 if is_stale_token(error):
                     return
+                # The server discards the whole transaction if a full queue refuses one of its jobs.
                 is_full = isinstance(error, redis.exceptions.ExecAbortError) and error_code(error) == "OVERLOADED"
                 if not (resends and transaction.is_repeatable and (is_full or is_unavailable(error))):
                     raise
-                if await self._pause(error, next(waits)):
+                if await self._pause(error, pause):
                     return
 
     async def _pause(self, error: Exception, seconds: float) -> bool:

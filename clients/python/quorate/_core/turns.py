@@ -12,7 +12,7 @@ from .._process.fork import PerProcess
 from .cancellation import shield
 from .client import Client
 from .protocol import Deadline, is_unavailable
-from .runtime import Steps
+from .runtime import Event, Steps
 
 T = TypeVar("T")
 
@@ -26,7 +26,8 @@ class Turn(Generic[T]):
     def __init__(self, client: Client, deadline: Deadline, *names: Hashable) -> None:
         self._runtime, self._key, self._deadline = client.runtime, client.key(*names), deadline
         self._lock, self._waiting = _waiting.get()
-        self._woken = self._runtime.event()
+        # Only a caller that has to wait needs an event.
+        self._woken: Event | None = None
         self._shared: T | Exception | None = None
 
     def left(self) -> float:
@@ -40,8 +41,8 @@ class Turn(Generic[T]):
             with self._lock:
                 callers = self._waiting.setdefault(self._key, {})
                 callers[self] = None
-                is_first = len(callers) == 1
-            has_turn = is_first or await self._woken.wait(self.left()) and self._shared is None
+                self._woken = self._runtime.event() if len(callers) > 1 else None
+            has_turn = self._woken is None or await self._woken.wait(self.left()) and self._shared is None
             if has_turn:
                 return await shield(self._runtime, lambda: self._run(request), undo, on_exit=self._leave)
             if isinstance(self._shared, Exception):
@@ -61,7 +62,7 @@ class Turn(Generic[T]):
         for follower in followers:
             follower._shared = result
             follower._leave()
-            follower._woken.set()
+            follower._wake()
 
     async def _run(self, request: Callable[[], Steps[T]]) -> T:
         try:
@@ -72,11 +73,15 @@ class Turn(Generic[T]):
                 self.share(self.followers(), error)
             raise
 
+    def _wake(self) -> None:
+        if self._woken:
+            self._woken.set()
+
     def _leave(self) -> None:
         with self._lock:
             callers = self._waiting.get(self._key, {})
             callers.pop(self, None)
             if callers:
-                next(iter(callers))._woken.set()
+                next(iter(callers))._wake()
             else:
                 self._waiting.pop(self._key, None)

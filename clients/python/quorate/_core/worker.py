@@ -241,7 +241,7 @@ class BaseWorker(Generic[Db, JobType]):
                 await self._has_room.wait()
                 continue
             try:
-                self._accept(*await self._claimer.claim(room))
+                self._accept(*await self._claimer.claim(room, bool(self._handlers.tasks)))
                 waits = pauses()
             except redis.RedisError as error:
                 log.warning("could not claim jobs of %s: %s", self.queue, error)

@@ -55,6 +55,13 @@ class _Asyncio:
     async def resolve(self, returned: Any) -> Any:
         return await returned
 
+    async def observe(self, method: Callable[[], Any], on_error: Callable[[Exception], None]) -> Any:
+        try:
+            return await method()
+        except Exception as error:
+            on_error(error)
+            raise
+
     async def request(self, returned: Any) -> Any:
         # redis-py sends through asyncio.wait_for. In Python 3.11, that drops a cancellation which arrives as the write completes.
         before = _cancellations()
