@@ -52,8 +52,8 @@ function parseNodes(nodes) {
  * @param {string} reply @param {string} source The IP address that has sent the reply.
  */
 function parseClusterNodes(reply, source) {
-    return [...reply.matchAll(/^\S+ \[?(\S+?)\]?:(\d+)@\S* (\S+)/gm)]
-        .map(([, host, port, flags]) => ({ address: { host, port: Number(port) }, isSource: flags.includes("myself") }))
+    return [...reply.matchAll(/^(\S+) \[?(\S+?)\]?:(\d+)@\S* (\S+)/gm)]
+        .map(([, id, host, port, flags]) => ({ id, address: { host, port: Number(port) }, isSource: flags.includes("myself") }))
         .filter(({ address }) => address.port > 0 && (isLoopback(source) || !isLoopback(address.host)));
 }
 

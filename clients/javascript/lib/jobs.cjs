@@ -86,7 +86,8 @@ class JobInfo {
         this.group = String(fields.group);
         this.schedule = String(fields.schedule);
         this.step = String(fields.step);
-        this.payload = /** @type {Buffer} */ (fields.job);
+        /** @type {Buffer} */
+        this.payload = fields.job;
         this.attempts = Number(fields.tries);
         this.due = new Date(Number(fields["due-ms"]));
     }

@@ -1,6 +1,7 @@
 // The nodes that a client knows, and the choice among them for all its connections. Not part of the public interface.
 "use strict";
 const { addressKey, parseClusterNodes } = require("./addresses.cjs");
+const { isClosed } = require("./protocol.cjs");
 const { StallDetector, sideConnection } = require("./stall_detector.cjs");
 const { endsWithin } = require("./timing.cjs");
 
@@ -15,6 +16,8 @@ class Nodes {
     #given;
     /** @type {Address[]} */
     #discovered = [];
+    /** @type {Set<string>} The IDs of the discovered nodes. */
+    #ids = new Set();
     /** @type {Map<string, number>} The time of the last failure, by address. */
     #failures = new Map();
     /** @type {WeakSet<Redis>} The connections that were established, and whose node has not failed since. */
@@ -39,6 +42,9 @@ class Nodes {
             if (reconnect) this.markFailed(db);
             disconnect.call(db, reconnect);
         };
+        const connector = db["connector"];
+        const connect = connector.connect.bind(connector);
+        connector.connect = (/** @type {unknown} */ onError) => (this.#isDiscovered(db.options) ? this.#verify(db).then(() => connect(onError)) : connect(onError));
         this.#detector.watch(db);
         // ioredis reads the address from its options for each attempt. Failures reach the caller through the commands.
         return db.on("error", () => {}).on("ready", () => this.#healthy.add(db)).on("reconnecting", () => {
@@ -78,9 +84,28 @@ class Nodes {
         const asked = db.call("CLUSTER", "NODES").then((reply) => {
             const others = parseClusterNodes(String(reply), db.stream.remoteAddress ?? "")
                 .filter(({ address, isSource }) => !this.#isGiven(address) && !(isSource && this.#isGiven(db.options)));
-            if (others.length > 0) this.#discovered = others.map(({ address }) => address);
+            if (others.length > 0) [this.#discovered, this.#ids] = [others.map(({ address }) => address), new Set(others.map(({ id }) => id))];
         });
         await endsWithin(asked, DISCOVERY_TIMEOUT_MS).catch(() => {});
+    }
+
+    /** Skips the discovered addresses at which no node of this cluster replies. Behind NAT, they can belong to other servers. @param {Redis} db */
+    async #verify(db) {
+        while (this.#isDiscovered(db.options)) {
+            const side = sideConnection(db);
+            const id = side.call("CLUSTER", "NODES").then((reply) => /^(\S+) \S+ myself/m.exec(String(reply))?.[1], () => undefined);
+            const isKnown = (await endsWithin(id, Math.max(db.options.connectTimeout ?? 0, DISCOVERY_TIMEOUT_MS))) && this.#ids.has((await id) ?? "");
+            side.disconnect();
+            if (isClosed(db)) throw new Error("Connection is closed.");
+            if (isKnown) return;
+            this.markFailed(db);
+            Object.assign(db.options, this.choose());
+        }
+    }
+
+    /** @param {Partial<Address>} address */
+    #isDiscovered(address) {
+        return this.#discovered.some((discovered) => addressKey(discovered) === addressKey(address));
     }
 
     /** @param {Partial<Address>} address */

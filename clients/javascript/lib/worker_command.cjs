@@ -79,7 +79,7 @@ async function main(args) {
         await Promise.all(closed);
         return 0;
     } catch (error) {
-        console.error(`quorate-worker: ${reasonOf(error).split("\n")[0]}`);
+        console.error(`quorate-worker: ${reasonOf(error).split(/\n|\. /)[0]}`);
         return 2;
     }
 }

@@ -121,7 +121,8 @@ declare class JobInfo<Data = any, Result = any> {
     group: string;
     schedule: string;
     step: string;
-    payload: Buffer<ArrayBufferLike>;
+    /** @type {Buffer} */
+    payload: Buffer;
     attempts: number;
     due: Date;
     /** @param {unknown} reply @param {import("./serializers.cjs").Serializer} serializer */
