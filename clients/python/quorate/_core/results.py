@@ -37,6 +37,10 @@ class _Waiter:
     job: JobInfo | None = None
     error: Exception | None = None
 
+    def is_available_to(self, watcher: int) -> bool:
+        """A waiter stays with its watcher while that reads its job."""
+        return not self.ended.is_set() and (self.watcher in (watcher, _WATCHERS) or self.watcher > watcher and not self.needs_read)
+
     def update(self, reply: Any) -> None:
         """Takes a reply to QINFO. A wait that has begun outlasts an outage."""
         if self.ended.is_set() or self.job and is_unavailable(reply):
@@ -107,7 +111,7 @@ class _Watchers:
 
     def _next_round(self, number: int) -> list[_Waiter]:
         with self._lock:
-            candidates = [waiter for waiter in self._waiters if waiter.watcher >= number and not waiter.ended.is_set()]
+            candidates = [waiter for waiter in self._waiters if waiter.is_available_to(number)]
             # Only the last watcher has more waiters than fit into a command, and serves them in rotation.
             if number < _WATCHERS - 1:
                 candidates.sort(key=lambda waiter: (waiter.watcher != number, -waiter.watcher))
