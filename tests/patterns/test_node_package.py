@@ -5,10 +5,12 @@ import os
 import shutil
 import signal
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from cluster import REPOSITORY, Cluster, eventually
+from application import Application
+from cluster import REPOSITORY, Cluster, Node, eventually
 
 HERE = Path(__file__).parent
 TSC = REPOSITORY / "tests" / "dashboard" / "node_modules" / ".bin" / "tsc"
@@ -70,22 +72,22 @@ test("a job runs", async () => {
 
 
 @pytest.fixture(scope="module")
-def node(tmp_path_factory):
+def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     with Cluster(tmp_path_factory.mktemp("node_package")) as cluster:
         yield cluster.start(1).nodes[0]
 
 
-def run(directory, *command, **env):
+def run(directory: Path, *command: str | Path, **env: str) -> None:
     done = subprocess.run(command, cwd=directory, env=os.environ | env, capture_output=True, text=True, timeout=300)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_import_and_require_get_the_same_classes(application):
+def test_import_and_require_get_the_same_classes(application: Application) -> None:
     run(application.directory, "node", "-e", BOTH_FORMATS)
 
 
 @pytest.mark.parametrize("module, files", [("commonjs", ["a.ts"]), ("node16", ["a.cts", "b.mts"]), ("preserve", ["a.ts"])])
-def test_strict_typescript_compiles(module, files, application, tmp_path):
+def test_strict_typescript_compiles(module: str, files: list[str], application: Application, tmp_path: Path) -> None:
     (tmp_path / "node_modules").symlink_to(application.directory / "node_modules")
     for name in files:
         (tmp_path / name).write_text(TYPESCRIPT)
@@ -96,14 +98,14 @@ def test_strict_typescript_compiles(module, files, application, tmp_path):
 
 
 @pytest.mark.extended
-def test_jest_needs_no_configuration(node, application, tmp_path):
+def test_jest_needs_no_configuration(node: Node, application: Application, tmp_path: Path) -> None:
     jest = shutil.copytree(HERE / "jest", tmp_path / "jest")
     run(jest, "npm", "ci", "--prefer-offline", "--ignore-scripts", "--no-audit", "--no-fund")
     (application.directory / "queue.test.js").write_text(JEST)
     run(application.directory, jest / "node_modules" / ".bin" / "jest", ADDRESS=f"127.0.0.1:{node.port}", TMPDIR=str(tmp_path))
 
 
-def test_the_installed_command_serves_a_commonjs_module(node, application):
+def test_the_installed_command_serves_a_commonjs_module(node: Node, application: Application) -> None:
     (application.directory / "commonjs_tasks.js").write_text(COMMONJS_TASKS)
     command = ["node_modules/.bin/quorate-worker", "commonjs_tasks.js", "--processes"]
     worker = subprocess.Popen(command, cwd=application.directory, env=os.environ | {"ADDRESS": f"127.0.0.1:{node.port}"})
@@ -115,7 +117,7 @@ def test_the_installed_command_serves_a_commonjs_module(node, application):
 
 
 @pytest.mark.parametrize("program", ["connections.mjs", "handlers.mjs"])
-def test_scenarios(program, node, application):
+def test_scenarios(program: str, node: Node, application: Application) -> None:
     shutil.copy(HERE / "programs" / "support.mjs", application.directory)
     scenarios = application.start(HERE / "programs" / program, [node])
     out, errors = scenarios.communicate(timeout=120)

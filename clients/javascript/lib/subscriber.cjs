@@ -5,7 +5,7 @@ const { EntriesLost } = require("./errors.cjs");
 const { checkHandler, warnUnknown } = require("./options.cjs");
 const { asObject, isClosed, isReply, isStaleToken, isTransportError, isUnavailable } = require("./protocol.cjs");
 const { Backoff } = require("./timing.cjs");
-const { execute, recorded, replay, startRecording, supportsAtomic } = require("./transactions.cjs");
+const { execute, recorded, replay, startRecording } = require("./transactions.cjs");
 
 /**
  * The commands added to `transaction` take effect exactly once. Do not execute it.
@@ -104,15 +104,13 @@ class Subscriber {
 
     /** @param {import("./transactions.cjs").RecordedCommand[]} commands @param {string[]} range @param {boolean} waits */
     async #commit(commands, range, waits) {
-        // The position must not move past an entry whose job a full queue has refused.
-        const addsJobs = commands.some(([name]) => /^(qadd|qsaga)$/i.test(name));
         for (const backoff = new Backoff(50, 2000); ; await backoff.pause()) {
             try {
-                const transaction = replay(this.#db.multi(), commands).call("XGROUP", "ACK", this.stream, this.name, ...range);
-                return await execute(addsJobs && (await supportsAtomic(this.#db)) ? transaction.call("ATOMIC") : transaction);
+                return await execute(replay(this.#db.multi(), commands).call("XGROUP", "ACK", this.stream, this.name, ...range));
             } catch (error) {
                 // An earlier attempt, or another subscriber with the same name, has committed the batch.
                 if (isStaleToken(error)) return [];
+                // The server discards the whole transaction if a full queue refuses one of its jobs.
                 if (!waits || isClosed(this.#db) || !(isTransportError(error) || isReply(error, /^OVERLOADED/))) throw error;
                 if (this.#isStopping) return [];
             }
