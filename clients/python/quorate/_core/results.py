@@ -125,17 +125,17 @@ class _Watchers:
     async def _watch(self, number: int) -> None:
         waits = pauses(0.005, 0.5)
         while waiters := self._next_round(number):
-            if not (waiters := await self._read(waiters)):
+            if not (waiters := await self._read(number, waiters)):
                 continue
             seconds = _BRIEF_SECONDS if number == _WATCHERS - 1 else max(waiter.deadline.left() for waiter in waiters)
-            if await self._block(waiters, seconds):
+            if await self._block(number, waiters, seconds):
                 waits = pauses(0.005, 0.5)
             else:
                 await self._client.runtime.sleep(min(next(waits), max(seconds / 2, _BRIEF_SECONDS)))
                 for waiter in waiters:
                     waiter.needs_read = True
 
-    async def _block(self, waiters: list[_Waiter], seconds: float) -> bool:
+    async def _block(self, number: int, waiters: list[_Waiter], seconds: float) -> bool:
         """Returns False if QWAIT was of no use, so that the watcher has to poll."""
         if not self._can_block:
             return False
@@ -143,14 +143,16 @@ class _Watchers:
         if isinstance(reply, Exception):
             self._can_block = not is_unsupported(reply)
             return False
-        finished = set(reply or ())
-        for waiter in waiters:
-            waiter.needs_read |= waiter.id in finished
-        return not finished or len(await self._read(waiters)) < len(waiters)
+        ids = set(reply or ())
+        with self._lock:
+            finished = [waiter for waiter in waiters if waiter.watcher == number and waiter.id in ids]
+            for waiter in finished:
+                waiter.needs_read = True
+        return not finished or len(await self._read(number, finished)) < len(finished)
 
-    async def _read(self, waiters: list[_Waiter]) -> list[_Waiter]:
+    async def _read(self, number: int, waiters: list[_Waiter]) -> list[_Waiter]:
         """Reads the jobs that may have finished. Returns the waiters that remain."""
-        if ids := list({waiter.id for waiter in waiters if waiter.needs_read}):
+        if ids := list({waiter.id for waiter in waiters if waiter.needs_read and waiter.watcher == number}):
             replies = dict(zip(ids, await self._client.batch(["QINFO", self._queue, "ID", job_id] for job_id in ids)))
             with self._lock:
                 for waiter in waiters:
