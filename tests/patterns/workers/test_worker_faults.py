@@ -23,6 +23,8 @@ OUTAGE_SECONDS = 15
 # Longer than `write-timeout`, so the isolated leader fails the commands that it has accepted.
 PARTITION_SECONDS = 6
 FLAGS = ["--concurrency", 8]
+# A restarted node replays its log while a dozen processes compete for the CPU.
+TIMEOUT = 4 * PATIENCE
 
 
 class HealingRelay(BusRelay):
@@ -50,7 +52,7 @@ class Run:
         for client, first in zip(CLIENTS, nodes):
             self.app.connect_to(*(f"{node.host}:{node.port}" for node in (first, *self.cluster.others(first))))
             started.append(self.app.worker("--queues", self.app.work, *FLAGS, client=client))
-        eventually(lambda: {worker.pid for worker in started} <= {event["pid"] for event in self.app.events()}, "the new workers run jobs")
+        eventually(lambda: {worker.pid for worker in started} <= {event["pid"] for event in self.app.events()}, "the new workers run jobs", TIMEOUT)
         self.workers += started
         return started
 
@@ -62,7 +64,7 @@ class Run:
     def under_load(self, fault):
         target = self.app.run_count() + self.random.randrange(10, BATCH // 2)
         self.open_batch()
-        eventually(lambda: self.app.run_count() >= target, f"jobs run before {fault}", timeout=2 * PATIENCE, interval=0.002)
+        eventually(lambda: self.app.run_count() >= target, f"jobs run before {fault}", TIMEOUT, interval=0.002)
         yield
         print(f"seed {SEED}: {fault} after {self.app.run_count()} handler calls")
         assert self.app.run_count() < JOBS
@@ -80,7 +82,7 @@ class Run:
         with self.under_load("a leader kill"):
             leader.kill()
         self.cluster.leader()
-        leader.restart()
+        leader.launch().wait_answers(TIMEOUT)
 
     def isolate_leader(self):
         leader = self.cluster.leader()
@@ -99,7 +101,7 @@ class Run:
         self.replaceable.pop(self.random.randrange(3)).terminate()
         time.sleep(OUTAGE_SECONDS)
         stopped.cont()
-        killed.restart()
+        killed.launch().wait_answers(TIMEOUT)
 
 
 def test_each_job_runs_exactly_once(make_cluster, installed_application, tmp_path):
@@ -123,11 +125,11 @@ def test_each_job_runs_exactly_once(make_cluster, installed_application, tmp_pat
             cluster.wait_voters(3)
         assert run.opened * BATCH == JOBS
 
-        eventually(lambda: not app.unfinished(), "all jobs are finished", timeout=4 * PATIENCE)
+        eventually(lambda: not app.unfinished(), "all jobs are finished", TIMEOUT)
         for worker in permanent + run.replaceable:
             assert worker.poll() is None
             worker.terminate()
-        assert {worker.wait(PATIENCE) for worker in run.workers} == {0}
+        assert {worker.wait(TIMEOUT) for worker in run.workers} == {0}
         runs, commits = collections.Counter(app.runs()), app.commits()
         assert [(job["id"], job["reason"], runs[job["id"]]) for job in app.jobs("dead")] == []
         assert {name: runs[name] for name in jobs if runs[name] != 1} == {}

@@ -19,7 +19,7 @@ async def run(job: Job) -> Any:
         await job.progress(job.data["progress"])
     try:
         while is_blocked(job):
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(0.05)
     except asyncio.CancelledError:
         record("interrupted", job)
         raise

@@ -23,7 +23,7 @@ export async function run(job) {
             record("interrupted", job);
             break;
         }
-        await pause(20);
+        await pause(50);
     }
     if (transaction) job.transaction.hincrby(`${APP_PREFIX}commits`, job.id, 1);
     return size ? "x".repeat(size) : result;

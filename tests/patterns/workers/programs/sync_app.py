@@ -21,7 +21,7 @@ def run(job: Job) -> Any:
         if job.is_lost:
             record("interrupted", job)
             break
-        time.sleep(0.02)
+        time.sleep(0.05)
     if job.data.get("transaction", True):
         job.transaction.hincrby(f"{PREFIX}commits", job.id, 1)
     return "x" * job.data["result_size"] if "result_size" in job.data else job.data.get("result")
