@@ -36,10 +36,10 @@ def is_running(pid: int) -> bool:
 class Deployment:
     """The workers and the producer of one test. Their keys have a unique prefix, so tests can share a node."""
 
-    def __init__(self, installation: Path, directory: Path, node: Node, client: str = "sync") -> None:
+    def __init__(self, installation: Path, directory: Path, node: Node, client: str = "sync", prefix: str = "") -> None:
         shutil.copytree(Path(__file__).parent / "programs", installation, dirs_exist_ok=True)
         self.node, self.client = node, client
-        self.prefix = f"{uuid.uuid4().hex[:8]}:"
+        self.prefix = prefix or f"{uuid.uuid4().hex[:8]}:"
         self.work, self.other = f"{self.prefix}work", f"{self.prefix}other"
         self._installation, self._directory = installation, directory
         self._processes: list[subprocess.Popen[bytes]] = []

@@ -109,7 +109,8 @@ def test_each_job_runs_exactly_once(make_cluster, installed_application, tmp_pat
     with contextlib.ExitStack() as stack:
         relay = stack.enter_context(contextlib.closing(HealingRelay(cluster)))
         relay.start(3)
-        app = stack.enter_context(contextlib.closing(Deployment(installed_application.directory, tmp_path, cluster.leader())))
+        # With separate logs, the hash tag keeps the transactions from contending for a cross-shard lock on the queue.
+        app = stack.enter_context(contextlib.closing(Deployment(installed_application.directory, tmp_path, cluster.leader(), prefix="{app}")))
         run = Run(relay, app)
         # Jobs without a transaction are acknowledged in batches, which is another code path.
         jobs = {f"job{number}": {"barrier": f"batch{number // BATCH}", "transaction": run.random.random() < 0.7} for number in range(JOBS)}
