@@ -21,7 +21,7 @@ const assert = require("node:assert/strict");
 const required = require("quorate");
 assert.deepEqual(Object.keys(require.cache).filter((file) => file.endsWith(".mjs")), []);
 import("quorate").then((imported) => assert.deepEqual({ ...imported }, required));
-const paths = { cache: "cached", connect: "connect", errors: "JobFailed", jobs: "Call", lock: "Lock", queue: "Queue", quorate: "Quorate",
+const paths = { cache: "cached", connect: "connect", errors: "JobFailed", jobs: "Call", lock: "Lock", queue: "Queue",
     rate_limiter: "RateLimiter", serializers: "json", subscriber: "Subscriber", worker: "Worker" };
 for (const [file, name] of Object.entries(paths)) {
     import(`./node_modules/quorate/clients/javascript/${file}.mjs`).then((module) => assert.ok(module[name] && module[name] === required[name]));

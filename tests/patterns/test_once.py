@@ -101,7 +101,6 @@ db.disconnect();
 def beside_ioredis(directory, node_packages):
     """Copies the JavaScript wrapper to a directory from which it can import ioredis."""
     (directory / "node_modules").symlink_to(node_packages.parent / "node_modules")
-    shutil.copytree(REPOSITORY / "clients" / "javascript" / "lib", directory / "lib")
     return Path(shutil.copy(REPOSITORY / "clients" / "javascript" / "quorate.mjs", directory))
 
 

@@ -121,6 +121,43 @@ async def test_a_lock_that_is_granted_to_a_cancelled_waiter_is_released(server, 
         assert waiter.cancelled()
 
 
+def test_a_cancelled_waiter_leaves_no_lock_when_the_program_ends(node, monkeypatch):  # noqa: F811
+    monkeypatch.setattr("quorate._core.cancellation._GRACE_SECONDS", PATIENCE)
+
+    async def main():
+        token = node.call("LOCK", "lock", 3_600_000)
+        waiter = asyncio.create_task(quorate.asyncio.Lock(quorate.asyncio.connect(f"127.0.0.1:{node.port}"), "lock", ttl=3600).acquire())
+        await until(lambda: blocked(node))
+        node.call("RELEASE", "lock", token)
+        waiter.cancel()
+
+    asyncio.run(main())
+    assert not node.call("EXISTS", "lock")
+
+
+@both
+async def test_result_waiters_block_no_connection_of_a_small_pool(run, package, db):
+    await until(lambda: not blocked(run.node))
+    queue, db.connection_pool.max_connections = package.Queue(db, "q"), 5
+    waiter = asyncio.create_task(run(queue.result, await run(queue.add, 1), 0.3))
+    while not waiter.done():
+        assert not blocked(run.node)
+        await asyncio.sleep(0.02)
+    assert isinstance(waiter.exception(), TimeoutError)
+
+
+@both
+async def test_the_timeout_of_a_result_holds_on_a_stalled_node(run, package, db):
+    queue = package.Queue(package.connect(f"127.0.0.1:{run.node.port}", socket_timeout=None), "q")
+    run.node.stop()
+    try:
+        waiter = asyncio.create_task(run(queue.result, "a", 0.01))
+        await until(waiter.done)
+        assert isinstance(waiter.exception(), TimeoutError)
+    finally:
+        run.node.cont()
+
+
 @both
 async def test_more_waiters_than_connections(run, package, db):
     count, calls, db.connection_pool.max_connections = 60, [], 8
@@ -148,7 +185,7 @@ async def test_more_waiters_than_connections(run, package, db):
 
 @with_asyncio
 async def test_more_result_waiters_than_the_shared_commands_can_name(server, db):
-    queue = quorate.asyncio.Queue(db, "q")
+    queue, db.connection_pool.max_connections = quorate.asyncio.Queue(db, "q"), 40
     never = await queue.add(0, delay=3600)
     waiting = [asyncio.create_task(queue.result(never)) for _ in range(4100)]
     results = asyncio.gather(*map(queue.result, await queue.add_many(map(quorate.NewJob, range(50)))))

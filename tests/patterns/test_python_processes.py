@@ -88,7 +88,7 @@ def test_one_signal_stops_all_workers_and_restores_the_handler(python):
     """) == ["done", "True"]
 
 
-def test_the_end_of_the_event_loop_returns_a_running_job(python):
+def test_the_end_of_the_event_loop_fails_a_running_attempt(python):
     assert python("""
         async def main():
             started = asyncio.Event()
@@ -96,10 +96,10 @@ def test_the_end_of_the_event_loop_returns_a_running_job(python):
             asyncio.create_task(worker.run())
             await started.wait()
 
-        job_id = queue.add(None)
+        job_id = queue.add(None, tries=1)
         asyncio.run(main())
         print(queue.job(job_id).state, queue.job(job_id).attempts)
-    """) == ["waiting", "0"]
+    """) == ["dead", "1"]
 
 
 def test_a_child_that_dies_while_idle_costs_no_attempt(python):

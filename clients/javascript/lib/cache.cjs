@@ -2,7 +2,7 @@
 "use strict";
 const { TimeoutError } = require("./errors.cjs");
 const { warnUnknown } = require("./options.cjs");
-const { isRefusal, isTransportError, optionWords } = require("./protocol.cjs");
+const { callBuffer, isRefusal, isTransportError, optionWords } = require("./protocol.cjs");
 const { json } = require("./serializers.cjs");
 const { Backoff, endsWithin } = require("./timing.cjs");
 
@@ -58,7 +58,7 @@ function cached(db, load, { key, ttl, lease = 10_000, stale = 0, failOpen = fals
 
     /** @param {string} name */
     function getLease(name) {
-        const reply = /** @type {Promise<LeaseReply>} */ (db.callBuffer("GETLEASE", [name, lease, ...optionWords({ STALE: stale || undefined })]));
+        const reply = /** @type {Promise<LeaseReply>} */ (callBuffer(db, "GETLEASE", [name, lease, ...optionWords({ STALE: stale || undefined })]));
         return limited(reply).catch((error) => {
             // A lease that arrives late would make the other callers wait for nothing.
             reply.then(([, token]) => release(name, token), () => {});

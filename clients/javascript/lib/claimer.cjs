@@ -3,14 +3,20 @@
 const { randomUUID } = require("node:crypto");
 const { BLOCK_MS, BlockingConnection } = require("./blocking_connection.cjs");
 const { isReply, isTransportError, isUnsupported, optionWords } = require("./protocol.cjs");
+const { endsWithin } = require("./timing.cjs");
 const { PROBE_INTERVAL_MS } = require("./transactions.cjs");
 
 /** @import { Word } from "./protocol.cjs" */
+
+/** A request is repeated for one visibility timeout, and at least this long, which is more than the detection of a stalled node takes. */
+const REQUEST_MS_MIN = 12_000;
 
 class Claimer {
     #connection;
     #queue;
     #words;
+    #patience;
+    #countMax = Infinity;
     #request = randomUUID();
     /** @type {"request" | "once" | "plain"} The best form of QPOP that the cluster version and the user's permissions allow. */
     #mode = "request";
@@ -22,6 +28,7 @@ class Claimer {
     constructor(db, queue, visibilityTimeout, group) {
         this.#connection = new BlockingConnection(db);
         this.#queue = queue;
+        this.#patience = Math.max(visibilityTimeout, REQUEST_MS_MIN);
         this.#words = [queue, visibilityTimeout, ...optionWords({ GROUP: group, BLOCK: BLOCK_MS })];
     }
 
@@ -31,11 +38,18 @@ class Claimer {
      */
     async claim(count, needsTasks) {
         if (!this.#unanswered && performance.now() >= this.#nextProbe) await this.#probe(needsTasks);
-        const { words, requested } = this.#unanswered ?? { words: [...this.#words, "COUNT", count], requested: performance.now() };
+        const { words, requested } = this.#unanswered ?? { words: [...this.#words, "COUNT", Math.min(count, this.#countMax)], requested: performance.now() };
         this.#unanswered = undefined;
         if (this.#mode === "request") {
-            const deliveries = await this.#connection.send("QPOP", [...words, "REQUEST", this.#request]);
-            if (deliveries?.length) this.#request = randomUUID();
+            const reply = this.#connection.send("QPOP", [...words, "REQUEST", this.#request]);
+            if (!(await endsWithin(reply, this.#patience))) {
+                // The reply may exceed the server's output buffer limit. Its claims expire without using an attempt.
+                [this.#request, this.#countMax] = [randomUUID(), 1];
+                this.#connection.close();
+                throw new Error(`no reply to QPOP within ${this.#patience} ms`);
+            }
+            const deliveries = await reply;
+            if (deliveries?.length) [this.#request, this.#countMax] = [randomUUID(), this.#countMax + 1];
             return { deliveries, requested };
         }
         if (this.#mode === "once") {

@@ -1,6 +1,7 @@
 // Conversions between JavaScript and the server's commands, replies and errors. Not part of the public interface.
 "use strict";
 const { types } = require("node:util");
+const { Command } = require("ioredis");
 
 /** @typedef {string | number | Buffer} Word */
 
@@ -16,11 +17,20 @@ function asObject(reply) {
     return Object.fromEntries(Array.from({ length: reply.length / 2 }, (_, at) => [String(reply[2 * at]), reply[2 * at + 1]]));
 }
 
+/**
+ * `db.callBuffer` loses the name of its command with `enableAutoPipelining`.
+ * @param {import("ioredis").Redis} db @param {string} name @param {Word[]} args @returns {Promise<unknown>}
+ */
+const callBuffer = async (db, name, args) => (db.options.enableAutoPipelining ? db.sendCommand(new Command(name, args)) : db.callBuffer(name, args));
+
 /** Under Jest, the errors of Node.js itself are no instances of the global Error. @param {unknown} error @returns {error is Error} */
 const isError = (error) => error instanceof Error || types.isNativeError(error);
 
-/** Whether an error reply matches, or the cause of an aborted transaction. @param {unknown} error @param {RegExp} pattern */
-const isReply = (error, pattern) => isError(error) && error.name === "ReplyError" && pattern.test(error.message.replace(/^EXECABORT .*?: /, ""));
+/**
+ * Whether an error reply matches, or the cause of an aborted transaction. Only a script gives the cause UNKNOWN.
+ * @param {unknown} error @param {RegExp} pattern
+ */
+const isReply = (error, pattern) => isError(error) && error.name === "ReplyError" && pattern.test(error.message.replace(/^EXECABORT [^:]*: (?!UNKNOWN)/, ""));
 
 /** The last error is that of RELEASE if the queue has been deleted. @param {unknown} error */
 const isStaleToken = (error) => isReply(error, /^(NOCLAIM|ERR only a job is released)/);
@@ -48,6 +58,7 @@ const isClosed = (db) => db.status === "end" || db["manuallyClosing"] === true;
 exports.BATCH_JOBS_MAX = BATCH_JOBS_MAX;
 exports.optionWords = optionWords;
 exports.asObject = asObject;
+exports.callBuffer = callBuffer;
 exports.isError = isError;
 exports.isReply = isReply;
 exports.isStaleToken = isStaleToken;

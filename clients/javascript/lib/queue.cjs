@@ -5,7 +5,7 @@ const { JobFailed, JobNotFound, QuorateError, TimeoutError } = require("./errors
 const { JobHandle } = require("./job_handle.cjs");
 const { Call, JobInfo } = require("./jobs.cjs");
 const { warnUnknown } = require("./options.cjs");
-const { asObject, isClosed, isTransportError, optionWords } = require("./protocol.cjs");
+const { asObject, callBuffer, isClosed, isTransportError, optionWords } = require("./protocol.cjs");
 const { waitForJob } = require("./result_waiters.cjs");
 const { json } = require("./serializers.cjs");
 const { createTask } = require("./task.cjs");
@@ -165,7 +165,7 @@ class Queue {
 
     /** @param {string} id @returns {Promise<JobInfo<Data, Result> | null>} */
     async job(id) {
-        const reply = await this.#db.callBuffer("QINFO", this.name, "ID", id);
+        const reply = await callBuffer(this.#db, "QINFO", [this.name, "ID", id]);
         return reply === null ? null : new JobInfo(reply, this.#serializer);
     }
 
@@ -201,7 +201,7 @@ class Queue {
     async *jobs(state) {
         let cursor = "0";
         do {
-            const [next, page] = /** @type {any} */ (await this.#db.callBuffer("QINFO", this.name, "LIST", state, cursor, "COUNT", 100)) ?? [0, []];
+            const [next, page] = /** @type {any} */ (await callBuffer(this.#db, "QINFO", [this.name, "LIST", state, cursor, "COUNT", 100])) ?? [0, []];
             for (const reply of page) yield new JobInfo(reply, this.#serializer);
             cursor = String(next);
         } while (cursor !== "0");

@@ -2,9 +2,10 @@
 "use strict";
 const { failureWords, reasonOf } = require("./outcomes.cjs");
 const { Outbox } = require("./outbox.cjs");
-const { asObject, isClosed, isRefusal, isReply, isStaleToken, isTransportError, isUnsupported } = require("./protocol.cjs");
+const { asObject, isClosed, isError, isRefusal, isReply, isStaleToken, isTransportError, isUnsupported } = require("./protocol.cjs");
 const { Backoff } = require("./timing.cjs");
 const { execute, replay, supportsAtomic } = require("./transactions.cjs");
+const { currentWatch, multiAfter, trackWatch } = require("./watch.cjs");
 
 /** @import { Claim } from "./claim.cjs" */
 /** @import { Word } from "./protocol.cjs" */
@@ -15,6 +16,12 @@ const newBackoff = () => new Backoff(50, 1000);
 const REFUSED_DELAY_MS = 1000;
 /** During an outage, every job has the same error. The application gets one per interval. */
 const ERROR_INTERVAL_MS = 1000;
+/** A script can return any error code. These causes of a discarded transaction are taken to be the server's own. */
+const SERVER_CAUSE = /^(OVERLOADED (the queue|too many writes)|OOM command|NOCLAIM|NOREPLICAS|MISCONF|CLUSTERDOWN|LOADING this) /;
+
+/** @param {unknown} error @param {RecordedCommand[]} commands */
+const isScriptError = (error, commands) =>
+    isError(error) && error.message.startsWith("EXECABORT") && !isReply(error, SERVER_CAUSE) && commands.some(([name]) => /^(eval|fcall)/i.test(name));
 
 class Reporter {
     #db;
@@ -29,6 +36,7 @@ class Reporter {
     /** @param {import("ioredis").Redis} db @param {string} queue @param {number} visibilityTimeout @param {(error: unknown) => void} onError */
     constructor(db, queue, visibilityTimeout, onError) {
         this.#db = db;
+        trackWatch(db);
         this.#queue = queue;
         this.#visibilityTimeout = visibilityTimeout;
         this.#onError = onError;
@@ -72,18 +80,30 @@ class Reporter {
     async complete(claim, result, commands) {
         // ioredis also sends commands again by itself, after it has reconnected.
         const epoch = this.#db["connectionEpoch"];
+        const watch = commands.length > 0 ? currentWatch(this.#db) : undefined;
+        // The acknowledgement comes last, because the commands may need the claim.
+        let position = commands.length;
         for (let backoff, refusedSince, isAmbiguous = false; ; await (backoff ??= newBackoff()).pause()) {
             try {
                 const [name, args] = result === undefined ? ["QACK", [claim.token]] : ["QCOMPLETE", [claim.token, result]];
-                await (commands.length === 0 ? this.#outbox.send(name, args) : this.#commit([name, [this.#queue, ...args]], commands));
+                if (commands.length === 0) await this.#outbox.send(name, args);
+                else await this.#commit([...commands.slice(0, position), [name, [this.#queue, ...args]], ...commands.slice(position)], watch);
                 return true;
             } catch (error) {
                 if (isStaleToken(error) && (isAmbiguous || epoch !== this.#db["connectionEpoch"])) return this.#hasCompleted(claim, error);
+                if (watch && isTransportError(error)) return this.#hasCompleted(claim, error);
+                if (watch || isScriptError(error, commands)) throw error;
+                // An acknowledgement before the last follow-up job in the same queue frees a place for it.
+                const followUp = commands.map(([name, [key]]) => /^(qadd|qsaga)$/i.test(name) && String(key) === this.#queue).lastIndexOf(true);
+                if (isReply(error, /^OVERLOADED/) && followUp >= 0 && followUp < position) {
+                    position = followUp;
+                    continue;
+                }
                 if (isTransportError(error)) isAmbiguous = true;
                 else if (!isRefusal(error)) throw error;
                 else if (commands.length > 0) {
                     const isOverdue = performance.now() - (refusedSince ??= performance.now()) >= this.#visibilityTimeout;
-                    if (this.state !== "running" || (isOverdue && claim.attempts < (claim.maxAttempts ?? Infinity))) {
+                    if (this.state !== "running" || (isOverdue && claim.attempts < (claim.maxAttempts ?? 0))) {
                         await this.release(claim, ["SILENT", "DELAY", REFUSED_DELAY_MS, "REASON", reasonOf(error)]);
                         return false;
                     }
@@ -117,14 +137,14 @@ class Reporter {
         return isHeld;
     }
 
-    /** The acknowledgement comes first, which frees a place for a follow-up job. @param {RecordedCommand} acknowledgement @param {RecordedCommand[]} commands */
-    async #commit(acknowledgement, commands) {
+    /** @param {RecordedCommand[]} commands @param {import("./watch.cjs").Watch} [watch] */
+    async #commit(commands, watch) {
         /** @type {RecordedCommand[]} */
-        const all = (await supportsAtomic(this.#db)) ? [["ATOMIC", []], acknowledgement, ...commands] : [...commands, acknowledgement];
-        for (const [error] of await execute(replay(this.#db.multi(), all))) if (error) this.#onError(error);
+        const all = (await supportsAtomic(this.#db)) ? [["ATOMIC", []], ...commands] : commands;
+        for (const [error] of await execute(replay(multiAfter(this.#db, watch), all))) if (error) this.#onError(error);
     }
 
-    /** Decides whether NOCLAIM was caused by an earlier acknowledgement whose reply was lost. @param {Claim} claim @param {unknown} error */
+    /** Decides whether an acknowledgement whose reply was lost has taken effect. @param {Claim} claim @param {unknown} error */
     async #hasCompleted(claim, error) {
         // The stale token can also be that of a lock in the transaction.
         if (await this.#retry(() => this.#extend(claim, false)).catch(() => false)) throw error;

@@ -16,7 +16,7 @@ const [PING_AFTER, PING_TIMEOUT] = [0.15, 0.3];
 /** The position of a blocking command's timeout, and its unit in milliseconds. */
 const TIMEOUT_ARGUMENTS = new Map(Object.entries({
     blpop: [-1, 1000], brpop: [-1, 1000], brpoplpush: [-1, 1000], blmove: [-1, 1000], bzpopmin: [-1, 1000], bzpopmax: [-1, 1000],
-    blmovem: [4, 1000], blmpop: [0, 1000], bzmpop: [0, 1000], wait: [-1, 1], waitaof: [-1, 1], qwait: [1, 1],
+    bzmove: [-1, 1000], blmpop: [0, 1000], bzmpop: [0, 1000], wait: [-1, 1], waitaof: [-1, 1], qwait: [1, 1],
 }));
 /** The position of the first option of the commands that accept BLOCK. */
 const FIRST_OPTIONS = new Map(Object.entries({ xread: 0, xreadgroup: 3, xsub: 2, qpop: 2, lock: 2, getlease: 2 }));

@@ -1,11 +1,13 @@
 // A durable subscriber of a stream. Its writes and its position change in one transaction.
 "use strict";
+const { setTimeout: sleep } = require("node:timers/promises");
 const { BLOCK_MS, BlockingConnection } = require("./blocking_connection.cjs");
 const { EntriesLost } = require("./errors.cjs");
 const { checkHandler, warnUnknown } = require("./options.cjs");
 const { asObject, isClosed, isReply, isStaleToken, isTransportError, isUnavailable } = require("./protocol.cjs");
 const { Backoff } = require("./timing.cjs");
 const { execute, recorded, replay, startRecording } = require("./transactions.cjs");
+const { currentWatch, multiAfter, trackWatch } = require("./watch.cjs");
 
 /**
  * The commands added to `transaction` take effect exactly once. Do not execute it.
@@ -33,6 +35,7 @@ class Subscriber {
         this.stream = stream;
         this.name = name;
         this.#db = db;
+        trackWatch(db);
         this.#start = start;
         this.#filter = ["COUNT", count, ...(match ? ["MATCH", ...match] : [])];
     }
@@ -104,15 +107,18 @@ class Subscriber {
 
     /** @param {import("./transactions.cjs").RecordedCommand[]} commands @param {string[]} range @param {boolean} waits */
     async #commit(commands, range, waits) {
+        const watch = currentWatch(this.#db);
         for (const backoff = new Backoff(50, 2000); ; await backoff.pause()) {
             try {
-                return await execute(replay(this.#db.multi(), commands).call("XGROUP", "ACK", this.stream, this.name, ...range));
+                return await execute(replay(multiAfter(this.#db, watch), commands).call("XGROUP", "ACK", this.stream, this.name, ...range));
             } catch (error) {
                 // An earlier attempt, or another subscriber with the same name, has committed the batch.
                 if (isStaleToken(error)) return [];
                 // The server discards the whole transaction if a full queue refuses one of its jobs.
                 if (!waits || isClosed(this.#db) || !(isTransportError(error) || isReply(error, /^OVERLOADED/))) throw error;
                 if (this.#isStopping) return [];
+                // The handler has to read again.
+                if (watch) return sleep(1000, []);
             }
         }
     }

@@ -338,7 +338,9 @@ class Worker {
         if (!claim.isCounted) this.#lateStart ??= setTimeout(() => this.#countLongJobs(), SHORT_JOB_MS);
         try {
             let returned = child ? child.run(claim) : handlerFor(this.#tasks, this.#handler, claim.task)(claim);
-            if (limit !== undefined && !(await endsWithin((returned = Promise.resolve(returned)), started + limit - performance.now()))) {
+            const left = () => started + (limit ?? Infinity) - performance.now();
+            // A handler that blocks the event loop also blocks the timer.
+            if (limit !== undefined && (!(await endsWithin((returned = Promise.resolve(returned)), left())) || (!child && left() < 0))) {
                 const error = new TimeLimitExceeded(`the job has exceeded its time limit of ${limit} ms`);
                 claim.lose(error);
                 throw error;

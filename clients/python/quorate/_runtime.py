@@ -64,8 +64,6 @@ class _Event:
 
 class _Threads:
     can_cancel = False
-    # SystemExit would otherwise end a thread of the worker.
-    handler_errors: tuple[type[BaseException], ...] = (BaseException,)
 
     def check_client(self, db: object) -> None:
         if isinstance(db, redis.asyncio.Redis | redis.asyncio.RedisCluster):
@@ -108,7 +106,7 @@ class _Threads:
     async def acquire(self, mutex: Any, timeout: float) -> bool:
         return bool(mutex.acquire(timeout=timeout))
 
-    def spawn(self, name: str, steps: Steps[object], on_exit: Callable[[], object] = lambda: None) -> Cancel:
+    def spawn(self, name: str, steps: Steps[object], on_exit: Callable[[], object] = lambda: None, *, grace: float = 0) -> Cancel:
         def main() -> None:
             try:
                 run(steps)

@@ -23,9 +23,12 @@ await runAll({
 await runAll({
     async "blocking commands outlast the socket timeout"(name) {
         const db = await connect(address, { socketTimeout: 3000 });
-        const clients = [db, db.duplicate(), db.duplicate(), db.duplicate()];
-        const commands = [["BLPOP", name, 4], ["BLMPOP", 4, 1, name, "LEFT"], ["XREAD", "BLOCK", 4000, "STREAMS", name, "$"], ["QPOP", name, 1, "BLOCK", 4000]];
-        assert.deepEqual(await Promise.all(clients.map((client, n) => client.call(...commands[n]))), [null, null, null, null]);
+        const commands = [
+            ["BLPOP", name, 4], ["BLMPOP", 4, 1, name, "LEFT"], ["BZMOVE", name, name, "MIN", 4],
+            ["XREAD", "BLOCK", 4000, "STREAMS", name, "$"], ["QPOP", name, 1, "BLOCK", 4000],
+        ];
+        const clients = commands.map((_, n) => (n === 0 ? db : db.duplicate()));
+        assert.deepEqual(await Promise.all(clients.map((client, n) => client.call(...commands[n]))), commands.map(() => null));
         clients.forEach((client) => client.disconnect());
     },
 

@@ -81,6 +81,32 @@ await runAll({
         assert.deepEqual([await subscriber.poll(forward), await subscriber.poll(forward), (await queue.counts()).waiting], [true, false, 1]);
     },
 
+    async "a subscriber with a plain client reads again if its transaction is refused after WATCH"(name) {
+        const plain = db.duplicate();
+        const [queue, subscriber] = [new Queue(db, `${name}:queue`), new Subscriber(plain, name, "s")];
+        await queue.configure({ maxLength: 0 });
+        await db.xadd(name, "*", "a", 1);
+        let calls = 0;
+        await subscriber.run(async ({ transaction }) => {
+            await plain.watch(`${name}:key`);
+            queue.addTo(transaction, null);
+            if (++calls < 2) return;
+            await queue.configure({ maxLength: 5 });
+            subscriber.stop();
+        });
+        assert.equal((await queue.counts()).waiting, 1);
+        plain.disconnect();
+    },
+
+    async "jobs and cached values can be read with automatic pipelining"(name) {
+        const pipelining = await connect(address, { enableAutoPipelining: true });
+        const queue = new Queue(pipelining, name);
+        assert.equal((await queue.job(await queue.add(7))).data, 7);
+        assert.equal((await queue.jobs("waiting").next()).value.data, 7);
+        assert.equal(await cached(pipelining, () => 8, { key: () => `${name}:key`, ttl: 1000 })(), 8);
+        pipelining.disconnect();
+    },
+
     async "unknown options get one warning each"(name) {
         const [owners, limiter] = [[], 1];
         process.on("warning", ({ message }) => owners.push(message.replace(" ignores the unknown option limiter", "")));

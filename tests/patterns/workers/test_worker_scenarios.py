@@ -75,6 +75,17 @@ def test_a_lost_reply_uses_no_attempt(app, relay, command, transaction, state, r
     assert "NOCLAIM" not in app.log()
 
 
+@pytest.mark.extended
+def test_jobs_run_although_their_batch_exceeds_the_output_buffer_limit(app, request):
+    setting = app.node.call("CONFIG", "GET", "client-output-buffer-limit")
+    request.addfinalizer(lambda: app.node.call("CONFIG", "SET", *setting))
+    app.node.call("CONFIG", "SET", "client-output-buffer-limit", "normal 4mb 0 0")
+    jobs = {f"job{number}": {"padding": "x" * 900_000} for number in range(10)}
+    app.add_all(jobs)
+    app.worker("--concurrency", 10, "--visibility-timeout", 5)
+    eventually(lambda: app.commits() == dict.fromkeys(jobs, 1), "all jobs have completed", 4 * PATIENCE)
+
+
 def test_a_crash_uses_no_attempt_of_prefetched_jobs(app):
     numbers, added = itertools.count(), []
 
@@ -127,6 +138,60 @@ def test_a_failing_command_rolls_back_the_transaction(app):
     app.add("a", "forward")
     app.worker("--queues", app.work)
     assert "WRONGTYPE" in app.finished("a", "dead")["reason"]
+    assert app.commits() == {}
+
+
+def test_every_transaction_ends_its_only_attempt(app):
+    follow_up, script = ["QADD", app.other, "null"], "return redis.error_reply(ARGV[1])"
+    # The ID of each job is a part of its expected reason.
+    failing = {
+        "NOCLAIM": {"commands": [["EXTEND", f"{app.prefix}lock", 1, 0]]},
+        "MAXLEN": {"commands": [follow_up], "watch": f"{app.prefix}key"},
+        **{f"{code} truck": {"commands": [["EVAL", script, 0, f"{code} truck"]]} for code in ("UNKNOWN", "LOADING", "OVERLOADED", "TRYAGAIN")},
+    }
+    completing = {"token": {"commands": [["QPROGRESS", app.work, "TOKEN", 100]]}, "watch": {"watch": f"{app.prefix}key"}}
+    app.node.call("QSET", app.other, "MAXLEN", 0)
+    app.add("exit", "fail", error="exit")
+    app.add_all(failing | completing, "execute")
+    app.worker("--queues", app.work)
+    for job_id in ("exit", *failing):
+        assert job_id in app.finished(job_id, "dead")["reason"]
+    for job_id in completing:
+        app.finished(job_id)
+    assert (sorted(app.runs()), app.commits()) == (sorted(["exit", *failing, *completing]), dict.fromkeys(completing, 1))
+
+
+def test_a_job_frees_its_place_for_its_follow_up(app):
+    app.node.call("QSET", app.work, "MAXLEN", 1)
+    app.add("a", "execute", commands=[["QPROGRESS", app.work, "TOKEN", 100], ["QADD", app.work, "{}", "ID", "b", "TASK", "count"]])
+    app.worker()
+    app.finished("b")
+    assert (app.runs(), app.commits()) == (["a", "b"], {"a": 1, "b": 1})
+
+
+@pytest.mark.parametrize("breaks", ["before", "during"])
+def test_a_transaction_is_never_sent_without_its_watch(app, relay, breaks):
+    app.add("a", "execute", watch=f"{app.prefix}key", barrier="commit")
+    app.worker("--queues", app.work)
+    app.wait_event("a")
+    app.node.call("SET", f"{app.prefix}key", "changed")
+    if breaks == "before":
+        for link in list(relay.links):
+            link.close()
+        app.open_barrier("commit")
+    else:
+        relay.drop_replies(b"MULTI")
+        app.open_barrier("commit")
+        eventually(lambda: relay.count(b"\nEXEC\r"), "the worker has sent the transaction")
+        relay.restore()
+    app.finished("a", "dead")
+    assert (app.runs(), app.commits()) == (["a"], {})
+
+
+def test_a_handler_that_blocks_beyond_its_time_limit_commits_nothing(app):
+    app.add("a", "execute", block=0.1)
+    app.worker("--time-limit", 0.05)
+    assert "time limit" in app.finished("a", "dead")["reason"]
     assert app.commits() == {}
 
 

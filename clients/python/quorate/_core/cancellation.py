@@ -12,6 +12,9 @@ from .runtime import Runtime, Steps
 
 T = TypeVar("T")
 
+# At the end of a program, this is enough for a blocked request and its undoing.
+_GRACE_SECONDS = 2
+
 
 async def shield(
     runtime: Runtime, request: Callable[[], Steps[T]], undo: Callable[[T], Awaitable[object]] | None = None, *,
@@ -47,7 +50,7 @@ async def shield(
         on_exit()
         ended.set()
 
-    runtime.spawn("request", run(), end)
+    runtime.spawn("request", run(), end, grace=_GRACE_SECONDS)
     try:
         if not await ended.wait(timeout):
             raise TimeoutError(f"no reply within {timeout:g} s")
@@ -55,7 +58,7 @@ async def shield(
         raise
     except BaseException:
         if not first.acquire(blocking=False):
-            runtime.spawn("undo", discard())
+            runtime.spawn("undo", discard(), grace=_GRACE_SECONDS)
         raise
     if not results:
         raise failure

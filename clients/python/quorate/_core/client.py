@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable
 from typing import Any
 
 import redis
@@ -71,8 +71,11 @@ class Transaction:
         # WATCH ends with the first execution.
         self.is_repeatable = not pipeline.watching
 
-    async def execute(self, before: Sequence[Line] = (), after: Sequence[Line] = (), *, raise_on_error: bool) -> list[Any]:
-        self.pipeline.command_stack = [*((line, {}) for line in before), *self.commands, *((line, {}) for line in after)]
+    async def execute(self, acknowledgement: Line, position: int | None = None, *, is_atomic: bool = False, raise_on_error: bool) -> list[Any]:
+        """By default the acknowledgement comes last, because the commands may need the claim."""
+        commands = list(self.commands)
+        commands.insert(len(commands) if position is None else position, (acknowledgement, {}))
+        self.pipeline.command_stack = [(["ATOMIC"], {}), *commands] if is_atomic else commands
         self.pipeline.scripts = set(self._scripts)
         try:
             return list(await self._runtime.request(self.pipeline.execute(raise_on_error=raise_on_error)))

@@ -170,7 +170,10 @@ class Handlers:
             # The methods of a pipeline return the pipeline, and so does `lambda job: job.transaction.incr(key)`.
             data = self._serialize(job, None if result is pipeline else result) if self.keep_results else None
             return Success(data, Transaction(self.client, pipeline) if pipeline is not None and (len(pipeline) or pipeline.watching) else None)
-        except runtime.handler_errors as error:
+        except BaseException as error:
+            # An event loop runs its handlers in the thread that gets the signals.
+            if runtime.can_cancel and isinstance(error, KeyboardInterrupt):
+                raise
             return Failure.of(error)
 
     @functools.cached_property

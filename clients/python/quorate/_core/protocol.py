@@ -69,7 +69,9 @@ def error_code(error: object) -> str:
     if error.status_code not in (None, "EXECABORT"):
         return str(error.status_code)
     message = str(error).rpartition("of pipeline caused error: ")[2]
-    return message.removeprefix("Transaction discarded because of: ").partition(" ")[0]
+    code = message.removeprefix("Transaction discarded because of: ").partition(" ")[0]
+    # Only a script gives this cause.
+    return "EXECABORT" if code == "UNKNOWN" and isinstance(error, redis.exceptions.ExecAbortError) else code
 
 
 def is_stale_token(error: object) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import threading
+import weakref
 from collections.abc import Hashable
 from typing import Any
 
@@ -16,14 +17,20 @@ import redis
 from .._process.fork import PerProcess
 from ..jobs import JobInfo, is_done
 from ..serializers import Serializer
+from .cancellation import shield
 from .client import Client
 from .protocol import BATCH_MAX, Deadline, block_ms, is_unavailable, is_unsupported, pauses
 from .runtime import Event
 
 _WATCHERS = 4
 _BRIEF_SECONDS = 0.025
+# The time beyond its timeout for which a caller waits for the first read of its job.
+_READ_SECONDS = 2
+# QWAIT may block one in this many connections of the application's pool. Further watchers poll.
+_POOL_SHARE = 10
 
 _shared: PerProcess[tuple[threading.RLock, dict[Hashable, _Watchers]]] = PerProcess(lambda: (threading.RLock(), {}))
+_permits: PerProcess[weakref.WeakKeyDictionary[object, threading.Semaphore]] = PerProcess(weakref.WeakKeyDictionary)
 
 
 @dataclasses.dataclass(eq=False)
@@ -69,7 +76,7 @@ async def wait_for_result(client: Client, queue: str, job_id: str, serializer: S
             watchers.remove(waiter)
     # However short the timeout is, a job that has completed returns its result.
     if not waiter.ended.is_set() and waiter.job is None:
-        waiter.update(await client.idempotent("QINFO", queue, "ID", job_id))
+        waiter.update(await shield(client.runtime, lambda: client.idempotent("QINFO", queue, "ID", job_id), timeout=_READ_SECONDS))
     if not waiter.ended.is_set():
         raise TimeoutError(f"job {job_id} has not completed")
     if waiter.error:
@@ -86,6 +93,8 @@ class _Watchers:
         # The identity of each running watcher, by its number.
         self._running: dict[int, object] = {}
         self._can_block = True
+        pool = getattr(client.db, "connection_pool", client.db)
+        self._permits = _permits.get().setdefault(pool, threading.Semaphore(getattr(pool, "max_connections", 0) // _POOL_SHARE))
 
     def add(self, waiter: _Waiter) -> None:
         self._waiters[waiter] = None
@@ -137,9 +146,12 @@ class _Watchers:
 
     async def _block(self, number: int, waiters: list[_Waiter], seconds: float) -> bool:
         """Returns False if QWAIT was of no use, so that the watcher has to poll."""
-        if not self._can_block:
+        if not (self._can_block and self._permits.acquire(blocking=False)):
             return False
-        [reply] = await self._client.batch([["QWAIT", self._queue, block_ms(self._client.db, seconds), *{waiter.id for waiter in waiters}]])
+        try:
+            [reply] = await self._client.batch([["QWAIT", self._queue, block_ms(self._client.db, seconds), *{waiter.id for waiter in waiters}]])
+        finally:
+            self._permits.release()
         if isinstance(reply, Exception):
             self._can_block = not is_unsupported(reply)
             return False

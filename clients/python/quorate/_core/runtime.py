@@ -22,8 +22,6 @@ class Event(Protocol):
 
 class Runtime(Protocol):
     can_cancel: bool
-    handler_errors: tuple[type[BaseException], ...]
-    """The exceptions of a handler that fail its attempt."""
 
     def check_client(self, db: object) -> None:
         """Raises TypeError for a client of the other layer."""
@@ -54,8 +52,11 @@ class Runtime(Protocol):
 
     async def acquire(self, mutex: Any, timeout: float) -> bool: ...
 
-    def spawn(self, name: str, steps: Steps[object], on_exit: Callable[[], object] = ...) -> Cancel:
-        """Runs a coroutine in the background. `on_exit` is called even if it is cancelled before its first step."""
+    def spawn(self, name: str, steps: Steps[object], on_exit: Callable[[], object] = ..., *, grace: float = 0) -> Cancel:
+        """Runs a coroutine in the background. `on_exit` is called even if it is cancelled before its first step.
+
+        An event loop that ends gives it `grace` seconds to finish.
+        """
 
     def isolate(self, steps: Steps[T]) -> tuple[Awaitable[T], Cancel]:
         """Makes a coroutine cancellable apart from the caller, which must await it."""

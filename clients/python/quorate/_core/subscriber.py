@@ -79,7 +79,7 @@ class BaseSubscriber(Generic[Db]):
     async def _commit(self, transaction: Transaction, acknowledgement: Line, resends: bool) -> None:
         for pause in pauses():
             try:
-                await transaction.execute(after=[acknowledgement], raise_on_error=True)
+                await transaction.execute(acknowledgement, raise_on_error=True)
                 return
             except redis.RedisError as error:
                 # An earlier attempt, or another process with the same name, has committed the batch.
@@ -87,9 +87,10 @@ class BaseSubscriber(Generic[Db]):
                     return
                 # The server discards the whole transaction if a full queue refuses one of its jobs.
                 is_full = isinstance(error, redis.exceptions.ExecAbortError) and error_code(error) == "OVERLOADED"
-                if not (resends and transaction.is_repeatable and (is_full or is_unavailable(error))):
+                if not (resends and (is_full or is_unavailable(error))):
                     raise
-                if await self._pause(error, pause):
+                # After WATCH, the handler has to read again.
+                if await self._pause(error, pause if transaction.is_repeatable else 1) or not transaction.is_repeatable:
                     return
 
     async def _pause(self, error: Exception, seconds: float) -> bool:

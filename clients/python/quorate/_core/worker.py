@@ -6,6 +6,7 @@ server, schedules renewals and enforces time limits.
 
 from __future__ import annotations
 
+import asyncio
 import collections
 import contextlib
 import dataclasses
@@ -310,9 +311,9 @@ class BaseWorker(Generic[Db, JobType]):
         job = claim.job
         outcome: Outcome | None = await self._execute(claim) if await self._confirm(claim) else RETURNED
         if self._runtime.is_cancelled():
-            # The event loop is ending, and has cancelled the reporter too.
+            # The event loop is ending, and has cancelled the reporter too. The handler may be the cause, so its attempt counts.
             self._request_stop()
-            await self._client.batch([RETURNED.line(job)])
+            await self._client.batch([(RETURNED if claim.state is _State.CLAIMED else Failure("the event loop of the worker has ended")).line(job)])
             return
         if isinstance(outcome, Success) and outcome.transaction:
             outcome = await commit(self._client, job, outcome.result, outcome.transaction, self._visibility_timeout, self._stopping)
@@ -347,8 +348,11 @@ class BaseWorker(Generic[Db, JobType]):
         execution, claim.cancel = (self._pool or self._handlers).start(claim.job)
         try:
             outcome = await execution
-        except self._runtime.handler_errors as error:
+        except (Exception, asyncio.CancelledError) as error:
             outcome = Failure.of(error)
+        # A handler that blocks the event loop also blocks the timer.
+        if not self._pool:
+            outcome = self._overrun(claim, time.monotonic()) or outcome
         duration = min(time.monotonic() - claim.started_at, 10 * _SHORT_SECONDS)
         with self._lock:
             claim.cancel = None
@@ -416,12 +420,16 @@ class BaseWorker(Generic[Db, JobType]):
                 checked_at = now
                 self._runtime.spawn(f"probe-{self.queue}", check_node(self._runtime, self._client.db))
 
-    def _tick(self, claim: _Claim, now: float) -> None:
+    def _overrun(self, claim: _Claim, now: float) -> Failure | None:
         task = self._handlers.tasks.get(claim.job.task)
         limit = (task.time_limit if task else None) or self._time_limit or math.inf
-        if claim.state is _State.RUNNING and now - claim.started_at >= limit:
-            error = TimeLimitExceeded(f"TimeLimitExceeded: the handler has exceeded its time limit of {limit:g} s")
-            outcome = RETURNED if claim.job.is_lost else Failure.of(error)
+        if claim.state is not _State.RUNNING or now - claim.started_at < limit:
+            return None
+        return Failure.of(TimeLimitExceeded(f"TimeLimitExceeded: the handler has exceeded its time limit of {limit:g} s"))
+
+    def _tick(self, claim: _Claim, now: float) -> None:
+        if failure := self._overrun(claim, now):
+            outcome = RETURNED if claim.job.is_lost else failure
             claim.interrupt()
             self._finish(claim, outcome)
             self._active.remove(claim)

@@ -38,9 +38,19 @@ class _Event:
         return self.is_set()
 
 
+class _Task(asyncio.Task[object]):
+    grace: float = 0
+
+    def cancel(self, msg: Any = None) -> bool:
+        # asyncio.run cancels the remaining tasks while its loop is stopped, and then waits for them.
+        if not self.grace or self.done() or self.get_loop().is_running():
+            return super().cancel(msg)
+        self.get_loop().call_later(self.grace, super().cancel, msg)
+        return True
+
+
 class _Asyncio:
     can_cancel = True
-    handler_errors: tuple[type[BaseException], ...] = (Exception, asyncio.CancelledError)
 
     def check_client(self, db: object) -> None:
         if isinstance(db, redis.Redis | redis.RedisCluster):
@@ -93,9 +103,10 @@ class _Asyncio:
                 return bool(await mutex.acquire())
         return False
 
-    def spawn(self, name: str, steps: Steps[object], on_exit: Callable[[], object] = lambda: None) -> Cancel:
+    def spawn(self, name: str, steps: Steps[object], on_exit: Callable[[], object] = lambda: None, *, grace: float = 0) -> Cancel:
         # An eager task factory would run the first step at once, while the caller may hold a lock.
-        task = asyncio.Task(steps, loop=asyncio.get_running_loop(), name=f"quorate-{name}")
+        task = _Task(steps, loop=asyncio.get_running_loop(), name=f"quorate-{name}")
+        task.grace = grace
         _tasks.add(task)
         task.add_done_callback(_tasks.discard)
         task.add_done_callback(lambda _: on_exit())

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import signal
+import time
 from typing import Any
 
 import quorate
@@ -44,9 +45,20 @@ async def forward(job: Job) -> None:
 
 
 @work.task
+async def execute(job: Job) -> None:
+    if "watch" in job.data:
+        await job.transaction.watch(job.data["watch"])
+        job.transaction.multi()
+    await run(job)
+    time.sleep(job.data.get("block", 0))
+    for line in job.data.get("commands", []):
+        job.transaction.execute_command(*(job.token if word == "TOKEN" else word for word in line))
+
+
+@work.task
 async def fail(job: Job) -> None:
     await run(job)
-    errors = {"permanent": quorate.PermanentError("no such address"), "later": quorate.RetryAfter(1800, "busy")}
+    errors = {"permanent": quorate.PermanentError("no such address"), "later": quorate.RetryAfter(1800, "busy"), "exit": SystemExit("exit")}
     raise errors.get(job.data.get("error"), ValueError("out of paper"))
 
 

@@ -38,9 +38,17 @@ work.task("forward", async (job) => {
     echo.addTo(job.transaction, job.id, { id: job.id });
 });
 
+work.task("execute", async (job) => {
+    const { watch, block = 0, commands = [] } = job.data;
+    if (watch) await db.watch(watch);
+    await run(job);
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, block * 1000);
+    for (const line of commands) job.transaction.call(...line.map((word) => (word === "TOKEN" ? job.token : word)));
+});
+
 work.task("fail", async (job) => {
     await run(job);
-    const errors = { permanent: new PermanentError("no such address"), later: new RetryAfter(1800_000, "busy") };
+    const errors = { permanent: new PermanentError("no such address"), later: new RetryAfter(1800_000, "busy"), exit: "exit" };
     throw errors[job.data.error] ?? new Error("out of paper");
 });
 

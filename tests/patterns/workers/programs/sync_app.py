@@ -43,9 +43,20 @@ def forward(job: Job) -> None:
 
 
 @work.task
+def execute(job: Job) -> None:
+    if "watch" in job.data:
+        job.transaction.watch(job.data["watch"])
+        job.transaction.multi()
+    run(job)
+    time.sleep(job.data.get("block", 0))
+    for line in job.data.get("commands", []):
+        job.transaction.execute_command(*(job.token if word == "TOKEN" else word for word in line))
+
+
+@work.task
 def fail(job: Job) -> None:
     run(job)
-    errors = {"permanent": quorate.PermanentError("no such address"), "later": quorate.RetryAfter(1800, "busy")}
+    errors = {"permanent": quorate.PermanentError("no such address"), "later": quorate.RetryAfter(1800, "busy"), "exit": SystemExit("exit")}
     raise errors.get(job.data.get("error"), ValueError("out of paper"))
 
 
