@@ -34,7 +34,7 @@ def counts(node, queue):
 def add_dead(node, queue, name, payload="payload", reason="failed"):
     node.call("QADD", queue, payload, "ID", name, "GROUP", "dead")
     [(token, *_)] = node.call("QPOP", queue, 600_000, "GROUP", "dead")
-    node.call("RELEASE", queue, token, "FATAL", "REASON", reason)
+    node.call("RELEASE", queue, token, "FATAL", "REASON", reason, "TRACE", f"in handler: {reason}")
 
 
 def assert_no_markup(browser):
@@ -114,7 +114,8 @@ def test_jobs_are_retried_cancelled_and_paused(make_cluster, browser):
     browser.sees("#queue-list tr", "mail/&#<img", "\\xff active 22 0 0 4 0")
     browser.assert_fits()
     browser.do("click", "#queue-list a.bad")
-    assert browser.sees(".job", "dead-letter", "(the start of 19.6 KiB)", "Attempts 1").count(MARKUP) == 3
+    assert browser.sees(".job", "dead-letter", "(the start of 19.6 KiB)", "Attempts 1").count(MARKUP) == 4
+    browser.sees(".job pre.trace", f"in handler: {MARKUP}")
     assert_no_markup(browser)
     browser.assert_fits()
 

@@ -97,6 +97,9 @@ pub struct Behaviour {
     /// Active-active regions follow the merge rule of each command, list the removals that lose, exchange ONCE results, messages and
     /// captures, and install a rebuild in slices. A fork ends the membership.
     pub follows_merge_rules: bool,
+    /// Jobs have UIDs, task names, their own limits and traces. Claims can be repeated and started, results stay for dependents, and
+    /// transactions can roll back.
+    pub identifies_jobs: bool,
 }
 
 impl Behaviour {
@@ -146,6 +149,7 @@ impl Behaviour {
             measures_contents: eight,
             classifies_all_jobs: eight,
             follows_merge_rules: eight,
+            identifies_jobs: eight,
         }
     }
 }

@@ -237,7 +237,9 @@ pub fn restore_queue<'a>(
     level: &Behaviour,
 ) -> Result<PortableQueue<'a>, PayloadError> {
     match check_footer(payload, rules.skips_checksums, level).ok_or(PayloadError::Footer)? {
-        ([kind::QUEUE, body @ ..], Family::Redis) if level.dumps_every_type => PortableQueue::decode(body),
+        ([kind::QUEUE, body @ ..], Family::Redis) if level.dumps_every_type => {
+            PortableQueue::decode(body, level)
+        }
         _ => Err(PayloadError::Format),
     }
 }

@@ -199,6 +199,22 @@ bugs! {
     DependentRunsEarly,
     /// A job keeps waiting for a dependency that has failed.
     DependentWaitsForFailedJob,
+    /// A claim that no worker has started uses up an attempt when it expires (R70).
+    UnstartedClaimCounts,
+    /// A repeated QPOP request claims other jobs instead of returning those of its lost reply.
+    RepeatedClaimTakesMore,
+    /// The ID of a job that has left its queue reports an earlier job with that ID.
+    EarlierJobAnswers,
+    /// A result is dropped although a job that depends on it has not completed.
+    NeededResultIsDropped,
+    /// QJOB RETRY * runs a job whose dependency can no longer complete.
+    RetryIgnoresDependency,
+    /// The backoff of a recurring job delays its next scheduled run.
+    BackoffSuppressesSchedule,
+    /// A transaction with ATOMIC keeps the effects of its other commands when one fails.
+    FailedTransactionStays,
+    /// QWAIT stays blocked when its queue is deleted.
+    WaiterOutlivesQueue,
     /// A daily job runs twice or not at all on a day on which the clock changes.
     CronIgnoresClockChange,
     /// A recurring job that is cancelled while it runs is scheduled again.
@@ -292,6 +308,10 @@ bugs! {
     SubscribersOutliveNode,
     /// A Pub/Sub message is delivered before the node has applied the publisher's earlier writes (R18).
     MessageBeforeWrite,
+    /// A log without a majority stops all messages from other nodes (R41).
+    StalledLogStopsMessages,
+    /// A READONLY connection reads a stalled log locally, although a delivered message was ahead of it (R41).
+    LocalReadBehindMessage,
     /// Clients that redirect their invalidations to another connection do not get the invalidation of all keys (R18).
     RedirectForgetsAll,
 /// A tracking client that reads an expired key gets the invalidation only when the key is reclaimed (R18).

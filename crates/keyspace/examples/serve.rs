@@ -180,6 +180,7 @@ impl State {
             gateway_seq: self.keyspace.gateway_cursor(1).map_or(1, |gateway| gateway.seq + 1),
             memory_short: false,
             few_replicas: false,
+            in_outage: false,
             synced: false,
         };
         let payload = batch.finish(&header);

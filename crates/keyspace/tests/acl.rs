@@ -67,7 +67,7 @@ fn users_are_created_listed_and_deleted() {
     assert_eq!(r.run(0, "ACL DRYRUN bob GET"), "-ERR wrong number of arguments for 'get' command");
     assert_eq!(
         r.run(0, "ACL CAT transaction"),
-        r#"["once", "oncerestore", "discard", "exec", "multi", "unwatch", "watch"]"#
+        r#"["once", "oncerestore", "atomic", "discard", "exec", "multi", "unwatch", "watch"]"#
     );
     assert!(r.run(0, "ACL CAT").starts_with(r#"["keyspace", "read", "write", "#));
     assert_eq!(r.run(0, "ACL CAT nope"), "-ERR Unknown category 'nope'");

@@ -28,6 +28,7 @@ fn each_batch_of_a_gateway_takes_effect_once_and_in_order() {
         gateway_seq: seq,
         memory_short: false,
         few_replicas: false,
+        in_outage: false,
         ..Header::default()
     };
     let mut apply = |start, epoch, seq| {

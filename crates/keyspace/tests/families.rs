@@ -103,6 +103,7 @@ impl Replicas {
             gateway_seq: self.steady.gateway_cursor(1).map_or(1, |origin| origin.seq + 1),
             memory_short: false,
             few_replicas: false,
+            in_outage: false,
         };
         let payload = batch.finish(&header);
         let index = self.steady.index() + 1;

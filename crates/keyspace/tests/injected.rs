@@ -169,6 +169,20 @@ const BUGS: &[(Bug, Test)] = &[
         Bug::DependentWaitsForFailedJob,
         Test::Rule(jobs::workflows::a_failed_dependency_fails_its_dependents_until_it_is_retried),
     ),
+    (Bug::UnstartedClaimCounts, Test::Rule(jobs::workers::only_a_started_claim_uses_an_attempt)),
+    (Bug::RepeatedClaimTakesMore, Test::Rule(jobs::workers::a_repeated_request_gets_the_same_claims)),
+    (Bug::EarlierJobAnswers, Test::Rule(jobs::workers::an_id_names_one_job)),
+    (Bug::NeededResultIsDropped, Test::Rule(jobs::workers::a_result_lasts_while_a_dependent_may_run)),
+    (
+        Bug::RetryIgnoresDependency,
+        Test::Rule(jobs::workers::a_bulk_retry_skips_jobs_whose_dependency_cannot_complete),
+    ),
+    (Bug::BackoffSuppressesSchedule, Test::Rule(jobs::workers::a_failing_run_does_not_delay_its_schedule)),
+    (
+        Bug::FailedTransactionStays,
+        Test::Rule(jobs::workers::a_transaction_and_its_acknowledgement_happen_together),
+    ),
+    (Bug::WaiterOutlivesQueue, Test::Rule(jobs::workers::a_waiter_learns_of_every_outcome)),
     (Bug::CronIgnoresClockChange, Test::Rule(jobs::workflows::a_daily_job_runs_once_when_the_clock_changes)),
     (
         Bug::CancelledScheduleContinues,

@@ -3,6 +3,7 @@
 //! There are three shards. Shard 0 owns the keys tagged `{b}`, and shard 1 those tagged `{c}`.
 
 mod cluster;
+pub(crate) mod workers;
 pub(crate) mod workflows;
 
 use quorate_keyspace::Report;

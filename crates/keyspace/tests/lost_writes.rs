@@ -282,6 +282,31 @@ fn a_skipped_write_does_not_skip_other_writes() {
 }
 
 #[test]
+fn a_job_is_either_replayed_or_left_to_the_workers() {
+    const WORK: &str = "EVAL redis.call('INCR','n')redis.call('QACK','q',ARGV[1]) 0 $";
+    const RUNS: &str =
+        "EVAL local_q=redis.call('QINFO','q')return_q[2]+q[4]+q[6]+q[8]+(redis.call('GET','n')or_0) 0";
+    for claim in ["QPOP q 1000", "QPOP q 1000 REQUEST r"] {
+        for newer in [
+            "QSTART q 9000 $",
+            "QPOP q 9 REQUEST s",
+            "QPOP q 9 REQUEST s; RELEASE q $ SILENT",
+            "RELEASE q $",
+            "RELEASE q $ SILENT; QPOP q 9",
+        ] {
+            assert_eq!(
+                Fork::of(&format!("QADD q job; {claim}"), WORK, newer).read(RUNS),
+                ":1",
+                "{claim}, {newer}"
+            );
+        }
+    }
+    assert_eq!(Fork::of("QADD q a", "QADD q b ID 2", "QADD q c").read(RUNS), ":3");
+    let mut fork = Fork::of("QADD q a ID a; QADD q b AFTER a", "QJOB CANCEL q a; PING; PING", "");
+    assert_eq!(fork.read("QJOB RETRY q *"), ":0");
+}
+
+#[test]
 fn a_request_that_was_retried_at_the_target_is_applied_once() {
     const ADD: &str = "QADD q job";
     const WORK: &str = "QPOP q 1000; EVAL redis.call('INCR','n')redis.call('QACK','q',ARGV[1]) 0 $";

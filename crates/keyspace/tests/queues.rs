@@ -40,13 +40,13 @@ fn a_failing_job_is_retried_and_finally_dead_lettered() {
         QADD q z ID a REPLACE => "a"
         QPOP q 1000 => [[1000000000, "a", "z", 1, 1000000]]
         RELEASE q 1000000000 REASON broken => 1
-        QINFO q ID a => ["id", "a", "job", "z", "state", "delayed", "reason", "broken", "group", "", "schedule", "", "step", "", "tries", 1, "due-ms", 1000100, "result", nil, "progress", "", "dependencies", 0]
+        QINFO q ID a => ["id", "a", "job", "z", "state", "delayed", "reason", "broken", "group", "", "schedule", "", "step", "", "tries", 1, "due-ms", 1000100, "result", nil, "progress", "", "dependencies", 0, "uid", "quorate:job:1", "task", "", "trace", "", "max-tries", 2, "inputs", []]
         @ 1000100
         QPOP q 1000 COUNT 2 => [[1000100000, "2", "y", 1, 1000000], [1000100001, "a", "z", 2, 1000100]]
         RELEASE q 1000100000 SILENT DELAY 50 => 1
         RELEASE q 1000100001 FAIL => 1
         QINFO q => ["waiting", 0, "delayed", 1, "taken", 0, "dead", 1, "stuck", 0, "oldest-ms", 0, "paused", 0, "results", 0, "dependent", 0, "throttled-ms", 0]
-        QINFO q LIST dead 0 => ["0", [["id", "a", "job", "z", "state", "dead", "reason", "", "group", "", "schedule", "", "step", "", "tries", 2, "due-ms", 1000100, "result", nil, "progress", "", "dependencies", 0]]]
+        QINFO q LIST dead 0 => ["0", [["id", "a", "job", "z", "state", "dead", "reason", "", "group", "", "schedule", "", "step", "", "tries", 2, "due-ms", 1000100, "result", nil, "progress", "", "dependencies", 0, "uid", "quorate:job:1", "task", "", "trace", "", "max-tries", 2, "inputs", []]]]
         QJOB RETRY q * => 1
         QJOB CANCEL q 2 => 1
         QPOP q 1000 => [[1000100002, "a", "z", 1, 1000100]]

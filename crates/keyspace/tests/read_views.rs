@@ -105,6 +105,13 @@ fn scan(keyspace: &Keyspace, view: &ReadView, db: usize) -> Vec<Vec<u8>> {
     }
 }
 
+/// The escaped reply. The capture that XINFO reports is a setting and not part of the stream, so a view has the current one.
+fn without_capture(args: &[&[u8]], reply: &[u8]) -> String {
+    let text = reply.escape_ascii().to_string();
+    let parts = text.split_once(r"$7\r\ncapture\r\n").filter(|_| args[0].eq_ignore_ascii_case(b"xinfo"));
+    parts.and_then(|(before, rest)| Some([before, rest.splitn(3, r"\r\n").nth(2)?].concat())).unwrap_or(text)
+}
+
 pub(crate) fn check(keyspace: &Keyspace, view: &ReadView, copy: &Keyspace, lines: &mut Lines) {
     let compare = |db: usize, args: &[&[u8]]| {
         let mut expected = Vec::new();
@@ -112,8 +119,8 @@ pub(crate) fn check(keyspace: &Keyspace, view: &ReadView, copy: &Keyspace, lines
         let found = read_bytes(keyspace, view, db, args);
         let line = args.join(&b' ');
         assert_eq!(
-            found.escape_ascii().to_string(),
-            expected.escape_ascii().to_string(),
+            without_capture(args, &found),
+            without_capture(args, &expected),
             "{}",
             line.escape_ascii()
         );

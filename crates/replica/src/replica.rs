@@ -775,6 +775,19 @@ impl Replica {
         self.shared.inner.try_borrow().ok().map(|inner| inner.keyspace.index())
     }
 
+    /// Call regularly while other logs are available. If this log makes no progress, messages from other nodes stop waiting for it (R41).
+    pub fn skip_if_stalled(&self) {
+        let inner = &mut *self.shared.inner.borrow_mut();
+        inner.dispatcher.skip_if_stalled(inner.keyspace.index());
+    }
+
+    /// Whether subscribers have received a message that is ahead of this replica. Its reads then need a read index.
+    #[must_use]
+    pub fn lags_behind_messages(&self) -> bool {
+        let inner = self.shared.inner.borrow();
+        inner.dispatcher.lags_behind_messages(inner.keyspace.index())
+    }
+
     /// Like `with_keyspace`, but on the executor, for an `f` that may be slow.
     pub async fn with_keyspace_on_executor<R: 'static>(&self, f: impl FnOnce(&Keyspace) -> R + 'static) -> R {
         let this = self.clone();

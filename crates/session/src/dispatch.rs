@@ -617,7 +617,12 @@ impl State {
                     .with_keyspace(|k| !self.node.shards.is_current(k) || k.cannot_serve_read(args))
                 && !is_injected(Bug::LocalReadIgnoresLock)
         };
-        if self.reads_locally(command, args) && !is_locked() {
+        let lags = || {
+            self.node.shards.is_multi_shard()
+                && self.node.shards.all()[shard].lags_behind_messages()
+                && !is_injected(Bug::LocalReadBehindMessage)
+        };
+        if self.reads_locally(command, args) && !is_locked() && !lags() {
             c.in_flight.shard.set(shard);
             return self.read_locally(command, args);
         }

@@ -201,6 +201,7 @@ fn bugs_of_groups_and_forced_recovery_are_caught() {
         Bug::PreparedRunOutOfOrder | Bug::CommitBeforeAllPrepared => Promise::ProgramOrder,
         Bug::SharedLockIgnored | Bug::SharedLockIgnoresExclusive => Promise::ProgramOrder,
         Bug::MovingRangeIsOpen | Bug::DiscardAsksOnlyLogZero => Promise::NoLostAck,
+        Bug::StalledLogStopsMessages | Bug::LocalReadBehindMessage => Promise::Messages,
         Bug::RecoveryTakesAnyCopy => Promise::NoLostAck,
         _ => Promise::Heals,
     });

@@ -148,7 +148,11 @@ impl BlockedClient {
             wakeup: Rc::default(),
             wait_keys: waits.keys.iter().map(|key| (db, key.clone(), waits.kind)).collect(),
             until: client.deadline(waits.timeout_ms),
-            needs_polling: claims || matches!(waits.kind, BlockedOn::Lock | BlockedOn::Fill | BlockedOn::Job),
+            needs_polling: claims
+                || matches!(
+                    waits.kind,
+                    BlockedOn::Lock | BlockedOn::Fill | BlockedOn::Job | BlockedOn::Outcome
+                ),
             node,
             client,
         }

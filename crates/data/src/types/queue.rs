@@ -1,7 +1,7 @@
 //! Job queues. A worker claims a job for a visibility timeout, and the job is redelivered unless the worker acknowledges it.
 //!
 //! Each claim has a fencing token. After its visibility timeout, a claim stays valid until another worker claims the job (R67). A job
-//! counts claims, not failures, so a job that crashes its workers also becomes a dead-letter job (R70). A job with CALL has no worker: the
+//! counts starts, not failures, so a job that crashes its workers also becomes a dead-letter job (R70). A job with CALL has no worker: the
 //! server executes its command.
 //!
 //! A saga is a job with several steps. It remains a single job, whose task is the current step. If a step fails, the compensations of the
@@ -10,10 +10,12 @@
 //! | module | contents |
 //! |---|---|
 //! | `job` | jobs, their states, and sagas |
+//! | `details` | the fields that few jobs have |
 //! | `index` | finds jobs by number, and keeps the indexes consistent with each change of a job |
 //! | `names` | job names: lookup, deduplication, and the order of jobs with the same name |
 //! | `lifecycle` | the state changes of a job: adding, completion, failure, retry and cancellation |
 //! | `claims` | claims by workers, and what falls due or expires as time passes |
+//! | `requests` | claims that can be repeated, and that count once they are started |
 //! | `calls` | jobs with CALL, which the server executes |
 //! | `groups` | the next job to claim under per-group concurrency limits |
 //! | `schedule` | recurring jobs: intervals and cron |
@@ -30,6 +32,7 @@ mod calls;
 mod claims;
 mod delta;
 mod dependencies;
+mod details;
 pub(crate) mod dump;
 mod groups;
 mod index;
@@ -39,6 +42,7 @@ mod merge;
 mod names;
 mod owners;
 mod rate_limit;
+mod requests;
 mod reserved;
 mod results;
 mod schedule;
@@ -61,11 +65,13 @@ pub use delta::QueueUndo;
 pub(crate) use snapshot::QueueBuilder;
 
 pub use calls::CallResult;
-pub use claims::ReleaseMode;
+pub use claims::{Claim, ReleaseMode};
 pub use dependencies::DEPENDENCIES_MAX;
+pub use details::{Details, TASK_NAME_BYTES_MAX, TRACE_BYTES_MAX, TRIES_LIMIT_MAX};
 pub use dump::{Owner, PortableQueue};
 pub use job::{Job, JobOutcome, Saga, State, Step, Task};
 pub use rate_limit::Rate;
+pub use requests::ClaimRequest;
 pub use results::PROGRESS_BYTES_MAX;
 pub use schedule::Schedule;
 
@@ -159,6 +165,8 @@ pub struct Queue {
     checked_until_ms: u64,
     /// Claimed jobs, by fencing token.
     tokens: JobIndex,
+    /// Unstarted claims, by request.
+    requests: JobIndex,
     /// Unfinished jobs with WITHIN, by deadline.
     by_deadline: JobIndex,
     /// Sagas that are compensating.
@@ -168,6 +176,10 @@ pub struct Queue {
     finished_sagas: JobIndex,
     /// Completed jobs that are kept for their results, by end time.
     results: JobIndex,
+    /// The number of finished jobs that are kept only for their readers. They are in none of the three indexes above.
+    retained: usize,
+    /// Pairs of a job number and the number of a job that has it among its [inputs](Details::inputs) and may still run.
+    readers: JobIndex,
     /// Pairs of a job number and the number of a job that waits for it.
     dependents: JobIndex,
     /// The number of jobs in [`State::Dependent`].
@@ -182,6 +194,8 @@ pub struct Queue {
     reserves_names: bool,
     /// [`Behaviour::supports_job_workflows`]. It is not stored either.
     cancels_schedules: bool,
+    /// [`Behaviour::identifies_jobs`]. It is not stored either.
+    identifies_jobs: bool,
 }
 
 impl Default for Queue {
@@ -217,11 +231,14 @@ impl Queue {
             claimed: Tree::new(),
             checked_until_ms: 0,
             tokens: Tree::new(),
+            requests: Tree::new(),
             by_deadline: Tree::new(),
             compensating: Tree::new(),
             dead_letters: Tree::new(),
             finished_sagas: Tree::new(),
             results: Tree::new(),
+            retained: 0,
+            readers: Tree::new(),
             dependents: Tree::new(),
             dependent_jobs: 0,
             window: QueueWindow::default(),
@@ -230,6 +247,7 @@ impl Queue {
             reserved: Reserved::default(),
             reserves_names: false,
             cancels_schedules: false,
+            identifies_jobs: false,
         }
     }
 
@@ -237,12 +255,13 @@ impl Queue {
     pub fn set_level(&mut self, level: &Behaviour) {
         self.reserves_names = level.schedules_jobs_fairly;
         self.cancels_schedules = level.supports_job_workflows;
+        self.identifies_jobs = level.identifies_jobs;
     }
 
     /// The number of unfinished jobs.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.jobs.len() - self.dead_letters.len() - self.finished_sagas.len() - self.results.len()
+        self.jobs.len() - self.dead_letters.len() - self.finished_sagas.len() - self.result_count()
     }
 
     /// Whether the queue has no unfinished jobs.
@@ -319,18 +338,21 @@ impl Queue {
         };
         let of_job = |job: &Arc<Job>| {
             let steps: usize = job.saga.iter().flat_map(|saga| &saga.steps).map(of_step).sum();
-            let reports = job.result.as_ref().map_or(0, |result| result.len()) + job.progress.len();
+            let reports = job.result.as_ref().map_or(0, |result| result.len())
+                + job.progress.len()
+                + job.details().task_name.len()
+                + job.details().trace.len();
             job.task.text.len() + job.task.group.len() + job.name.len() + job.reason.len() + steps + reports
         };
         let sample: usize = self.jobs.iter().take(10).map(of_job).sum();
         self.jobs.len() * 350
-            + self.dependents.len() * DEPENDENCY_BYTES
+            + (self.dependents.len() + self.readers.len()) * DEPENDENCY_BYTES
             + sample / self.jobs.len().clamp(1, 10) * self.jobs.len()
     }
 }
 
 footprint!(
     Queue: jobs, names, waiting, groups, calls, claimed, tokens, by_deadline, compensating, dead_letters, finished_sagas, results,
-    dependents, owned, paused, reserved; settings, last_number, ready_to, checked_until_ms, dependent_jobs, window,
-    reserves_names, cancels_schedules
+    dependents, readers, requests, owned, paused, reserved; settings, last_number, ready_to, checked_until_ms, dependent_jobs, retained,
+    window, reserves_names, cancels_schedules, identifies_jobs
 );

@@ -28,6 +28,8 @@ use crate::state::txn_locks::TxnId;
 
 /// After a leader change, claimed jobs stay with their workers for as long as the log made no progress, up to this limit.
 const LONGEST_GRACE_MS: u64 = 10_000;
+/// A leader that keeps its term through an outage marks its entries instead. Each extends the grace period by this much.
+const GRACE_STEP_MS: u64 = 250;
 
 /// Refuses a whole transaction that has an invalid fencing token. The next two errors also refuse all of its commands.
 const EXEC_NO_CLAIM: CommandError = CommandError::fixed(
@@ -202,6 +204,9 @@ impl Keyspace {
         self.subscribers.clear();
         let (before, version) = (self.queue_time(), self.version());
         self.advance(index, entry_term, header.time_ms);
+        if header.in_outage && !is_injected(Bug::OutageRedeliversJobs) {
+            self.meta.grace_ms = self.meta.grace_ms.max(self.meta.time_ms + GRACE_STEP_MS);
+        }
         if is_injected(Bug::LockTimesOut) {
             for (tid, _) in self.stale_locks(self.time_ms().saturating_sub(5)) {
                 self.release_locks(tid);
@@ -257,6 +262,7 @@ impl Keyspace {
                 Err(_) => applied.outcome = Outcome::Damaged,
             }
         }
+        self.serve_outcomes(&mut run.replies, host);
         (applied.commands, replies) = (run.commands, run.replies);
         if !applied.skipped() || applied.outcome == Outcome::Damaged {
             host.before(applied.commands, self);
@@ -655,6 +661,9 @@ impl Keyspace {
         }
         let (n, mut only_reads, mut measured) = (replies.n as u64, false, 0);
         let seed_of = |i: usize| Random::for_command(seed, n, 1 + i as u64);
+        if let Some(error) = self.failure_of_atomic(steps, &seed_of) {
+            return replies.write(host, |reply| reply.reject(Some(exec), CallContext::Client, &error));
+        }
         replies.write(host, |reply| {
             begun = reply.begin();
             reply.array(steps.len());

@@ -14,9 +14,9 @@
 //!              steps, (0 command | 1 number of a session's command) × steps
 //! ```
 //!
-//! `semantics` is the cluster version, with three flags in its top bits. Bit 15: the leader was short of memory when it proposed the batch.
-//! Bit 14: the cluster had too few voters for writes. Bit 13: the batch must be fsynced before it commits. Integers in the header are
-//! little-endian; all others are LEB128.
+//! `semantics` is the cluster version, with four flags in its top bits. Bit 15: the leader was short of memory when it proposed the batch.
+//! Bit 14: the cluster had too few voters for writes. Bit 13: the batch must be fsynced before it commits. Bit 12, from cluster version 8:
+//! the log is in or just after an outage. Integers in the header are little-endian; all others are LEB128.
 
 use quorate_data::level;
 use quorate_data::varint::{DecodeError, put_bytes, put_varint, take_array, take_varint};
@@ -68,6 +68,8 @@ pub struct Header {
     pub few_replicas: bool,
     /// The batch is fsynced before it commits, in every durability mode, because it is part of a two-phase commit (R35).
     pub synced: bool,
+    /// The leader lacks its quorum, or has just regained it. Claims of jobs do not expire (R67).
+    pub in_outage: bool,
 }
 
 impl Header {
@@ -90,6 +92,8 @@ const MEMORY_SHORT: u16 = 1 << 15;
 const FEW_REPLICAS: u16 = 1 << 14;
 /// See [`Header::synced`].
 const SYNCED: u16 = 1 << 13;
+/// See [`Header::in_outage`].
+const IN_OUTAGE: u16 = 1 << 12;
 
 /// Why a batch cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -123,7 +127,8 @@ pub fn patch_header(payload: &mut [u8], header: &Header) {
     let short = if header.memory_short { MEMORY_SHORT } else { 0 };
     let few = if header.few_replicas { FEW_REPLICAS } else { 0 };
     let synced = if header.synced { SYNCED } else { 0 };
-    put(&(header.semantics | short | few | synced).to_le_bytes());
+    let outage = if header.in_outage && header.semantics >= 8 { IN_OUTAGE } else { 0 };
+    put(&(header.semantics | short | few | synced | outage).to_le_bytes());
     put(&header.time_ms.to_le_bytes());
     put(&header.seed.to_le_bytes());
     put(&header.term.to_le_bytes());
@@ -142,9 +147,9 @@ pub fn parse_header(payload: &[u8]) -> Result<Header, BatchError> {
     let mut bytes = payload;
     let [format] = take_array(&mut bytes)?;
     let word = u16::from_le_bytes(take_array(&mut bytes)?);
-    let semantics = word & !(MEMORY_SHORT | FEW_REPLICAS | SYNCED);
+    let semantics = word & !(MEMORY_SHORT | FEW_REPLICAS | SYNCED | IN_OUTAGE);
     let (memory_short, few_replicas) = (word & MEMORY_SHORT != 0, word & FEW_REPLICAS != 0);
-    let synced = word & SYNCED != 0;
+    let (synced, in_outage) = (word & SYNCED != 0, word & IN_OUTAGE != 0);
     if format != FORMAT || !level::is_known(semantics) {
         return Err(BatchError::Unsupported { format, semantics });
     }
@@ -164,6 +169,7 @@ pub fn parse_header(payload: &[u8]) -> Result<Header, BatchError> {
         memory_short,
         few_replicas,
         synced,
+        in_outage,
     })
 }
 
@@ -642,6 +648,7 @@ mod tests {
         gateway_seq: 99,
         memory_short: true,
         few_replicas: true,
+        in_outage: false,
         synced: true,
     };
 

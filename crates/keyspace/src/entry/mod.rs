@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`batch`] | the encoding of an entry: commands, time and seed |
 //! | `apply` | executing the commands in order |
+//! | `atomic` | transactions that have no effect if a command fails |
 //! | `read_only` | executing transactions and scripts that cannot write outside the log |
 //! | `transaction_reads` | measuring the reads of a transaction ahead |
 //! | `parallel` | executing expensive commands on several threads |
@@ -20,6 +21,7 @@
 pub mod batch;
 
 pub(crate) mod apply;
+mod atomic;
 pub(crate) mod fetch;
 pub(crate) mod growth;
 pub(crate) mod jobs;

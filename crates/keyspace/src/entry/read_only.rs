@@ -20,7 +20,7 @@ use crate::state::table::GROUP;
 /// Whether a command other than a script only reads, and does so in the same way inside and outside the log.
 fn is_plain_read(command: &Command) -> bool {
     is_plain(command)
-        && !command.has(Props::CHECKS_TOKEN)
+        && !command.props.intersects(Props::CHECKS_TOKEN | Props::ROLLS_BACK)
         && command.control != Control::Select
         && matches!(command.handler, Handler::Read(_) | Handler::Connection(_))
 }

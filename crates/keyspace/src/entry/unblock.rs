@@ -8,6 +8,7 @@ use super::apply::{Host, Replies};
 use super::batch::{Args, BatchBuilder, Element};
 use super::fetch::{ServeDecision, SetAside};
 use crate::command::invoke::meter::CallContext;
+use crate::command::patterns::job_queues::has_outcome;
 use crate::command::reply::Reply;
 use crate::command::resolve_logged;
 use crate::command::routing::{keys_of, resolve_any};
@@ -155,6 +156,25 @@ impl Keyspace {
             }
             if let Some((db, key)) = self.blocked.take_ready() {
                 self.serve_key(db, &key, element, &mut tried, replies, host);
+            }
+        }
+    }
+
+    /// Serves the clients in QWAIT. They consume nothing, so one check per entry suffices, however many commands have changed their queue.
+    pub(crate) fn serve_outcomes(&mut self, replies: &mut u64, host: &mut dyn Host) {
+        while let Some(numbers) = self.blocked.take_awaited() {
+            for number in numbers {
+                let client = self.blocked.get(number).expect("a queued client is blocked");
+                let queue = self.queue(client.db, &client.keys()[0]);
+                // The IDs follow the timeout.
+                let is_due = client
+                    .args
+                    .iter()
+                    .skip(client.keys.end + 1)
+                    .any(|id| has_outcome(queue, id, self.level()));
+                if is_due && !self.skip_if_locked(number, &client) {
+                    self.try_to_serve(number, &client, 0, replies, host);
+                }
             }
         }
     }

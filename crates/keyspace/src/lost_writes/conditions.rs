@@ -24,9 +24,10 @@ const HAS: &[u8] = b"local found = redis.pcall(ARGV[2], KEYS[1], unpack(ARGV, 3)
 /// The other argument is the SHA-1 of the string.
 const EQUALS: &[u8] = b"local text = redis.pcall('GET', KEYS[1]) \
     if type(text) == 'string' then return redis.sha1hex(text) == ARGV[2] end return expired and not text";
-/// The arguments are the ID of a job, and its number of attempts.
+/// The arguments are the ID of a job, its number of attempts, and its due time or nothing.
 const IS_OPEN: &[u8] = b"local job = redis.pcall('QINFO', KEYS[1], 'ID', ARGV[1]) \
-    return job and field(job, 'tries') == tonumber(ARGV[2]) and field(job, 'state') ~= 'done'";
+    return job and field(job, 'tries') == tonumber(ARGV[2]) and field(job, 'state') ~= 'done' \
+    and (ARGV[3] == '' or field(job, 'due-ms') == tonumber(ARGV[3]))";
 /// The arguments are a consumer group, its position, and optionally an entry that must exist.
 const IS_AT: &[u8] = b"return position(ARGV[1]) == ARGV[2] and (not ARGV[3] or #redis.call('XRANGE', KEYS[1], ARGV[3], ARGV[3]) > 0)";
 
@@ -216,8 +217,14 @@ impl DeferredEffects {
         };
         let is_unambiguous =
             job.saga.is_none() && job.schedule.is_empty() && base.resolve_id(&job.id()) == [job.number];
-        is_unambiguous
-            .then(|| change.condition(&[PRELUDE, IS_OPEN], &[&job.id(), job.tries.to_string().as_bytes()]))
+        // The redelivery of an unstarted claim changes only the due time.
+        let due_ms = job.request.map(|_| job.due_ms.to_string()).unwrap_or_default();
+        is_unambiguous.then(|| {
+            change.condition(
+                &[PRELUDE, IS_OPEN],
+                &[&job.id(), job.tries.to_string().as_bytes(), due_ms.as_bytes()],
+            )
+        })
     }
 
     fn unmoved_group(&self, change: &KeyChange<'_>, group: &[u8]) -> Option<Condition> {

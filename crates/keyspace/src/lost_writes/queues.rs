@@ -5,7 +5,8 @@
 
 use std::collections::BTreeSet;
 
-use quorate_data::types::queue::{Job, Queue, Settings, State, Task};
+use quorate_data::number::parse_i64;
+use quorate_data::types::queue::{Job, Queue, Schedule, Settings, State, Task};
 use quorate_data::value::Value;
 use quorate_script::Sha;
 
@@ -166,7 +167,15 @@ impl Keyspace {
             additions.resize(lines.len(), changed.additions.get(number));
         }
         // QADD cannot name an owner or an absolute time. A later merge would not recognize its jobs.
-        let is_plain = |job: &Job| job.task.caller.is_none() && job.due_ms <= now_ms && job.after.is_empty();
+        let is_plain = |job: &Job| {
+            job.task.caller.is_none()
+                && job.due_ms <= now_ms
+                && job.after.is_empty()
+// It may equal an ID that the target has generated.
+&& !(self.level().identifies_jobs && parse_i64(&job.name).is_some())
+
+                && job.details().inputs.is_empty()
+        };
         let is_exact = out.journal.deferred().is_finished
             && !changed.is_processed
             && changed.jobs.iter().filter_map(|number| new.job(*number)).all(is_plain);
@@ -248,6 +257,7 @@ fn remove_unchanged(old: &mut Queue, new: &mut Queue, now_ms: u64) {
         !changed.contains(&job.number)
             && !names.contains(&job.name)
             && job.saga.is_none()
+            && job.details().inputs.is_empty()
             && (job.state == State::Waiting || job.is_finished())
             && old.dependent_count(job.number) + new.dependent_count(job.number) == 0
     });
@@ -303,7 +313,7 @@ fn merge(key: &[u8], old: Option<&Job>, new: Option<&Job>, queue: &Queue, now_ms
         (Some(old), None) => qjob(b"CANCEL", old),
         (Some(old), Some(_)) if old.is_dead_letter() => qjob(b"RETRY", old),
         (Some(old), Some(new)) if new.is_cancelled => qjob(b"CANCEL", old),
-        (Some(old), Some(new)) => ((&old.task, &old.schedule) != (&new.task, &new.schedule)).then(|| {
+        (Some(old), Some(new)) => (!old.has_definition_of(new)).then(|| {
             let mut line = add(key, new, queue, now_ms);
             line.0.push("REPLACE".into());
             line
@@ -336,6 +346,10 @@ pub(crate) fn add(key: &[u8], job: &Job, queue: &Queue, now_ms: u64) -> Line {
     line.option("ID", &job.name);
     line.number("PRIORITY", job.head_start_ms / 1000);
     line.number("WITHIN", job.within_ms);
+    let details = job.details();
+    line.option("TASK", &details.task_name);
+    line.number("TRIES", details.max_tries.unwrap_or(0));
+    details.backoff_ms.iter().for_each(|ms| line.option("BACKOFF", ms.to_string().as_bytes()));
     for other in job.after.iter().filter_map(|number| queue.job(*number)) {
         line.option(
             "AFTER",
@@ -344,9 +358,10 @@ pub(crate) fn add(key: &[u8], job: &Job, queue: &Queue, now_ms: u64) -> Line {
     }
     let fields =
         Vec::from_iter(job.schedule.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty()));
-    match fields.split_at(fields.len().min(5)) {
+    let has_zone = Schedule::parse(&job.schedule).is_some_and(|schedule| schedule.has_zone());
+    match fields.split_at(fields.len() - usize::from(has_zone)) {
         ([], _) => line.number("DELAY", job.due_ms.saturating_sub(now_ms)),
-        ([period], _) => line.option("EVERY", period),
+        ([period], _) if !period.starts_with(b"@") => line.option("EVERY", period),
         (cron, zone) => {
             line.option("CRON", &cron.join(&b' '));
             line.option("TZ", &zone.concat());

@@ -116,11 +116,21 @@ pub enum BlockedOn {
     Fill,
     /// A job of a queue.
     Job,
+    /// The outcome of a job. Such a client is served at the end of an entry.
+    Outcome,
 }
 
 impl BlockedOn {
-    const ALL: [Self; 7] =
-        [Self::List, Self::SortedSet, Self::Stream, Self::Group, Self::Lock, Self::Fill, Self::Job];
+    const ALL: [Self; 8] = [
+        Self::List,
+        Self::SortedSet,
+        Self::Stream,
+        Self::Group,
+        Self::Lock,
+        Self::Fill,
+        Self::Job,
+        Self::Outcome,
+    ];
 
     fn from_byte(byte: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|kind| *kind as u8 == byte)
@@ -133,6 +143,7 @@ impl BlockedOn {
             Self::SortedSet => matches!(value, Some(Value::SortedSet(_))),
             Self::Stream => matches!(value, Some(Value::Stream(_))),
             Self::Group | Self::Fill => true,
+            Self::Outcome => false,
             Self::Lock => value.is_none(),
             Self::Job => matches!(value, Some(Value::Queue(queue)) if queue.available(None, now) > 0),
         }
@@ -224,7 +235,7 @@ impl BlockedClient {
 /// The numbers of the clients that are blocked on one key, grouped by what they wait for.
 #[derive(Debug, Default)]
 struct KeyQueue {
-    numbers: [BTreeSet<u64>; 7],
+    numbers: [BTreeSet<u64>; BlockedOn::ALL.len()],
     /// Whether the key is in the ready list.
     is_ready: bool,
 }
@@ -257,11 +268,13 @@ pub(crate) struct BlockedClients {
     by_once: BTreeMap<Once, u64>,
     by_key: BTreeMap<usize, BTreeMap<Box<[u8]>, KeyQueue>>,
     /// The number of clients for each kind of wait.
-    counts: [usize; 7],
+    counts: [usize; BlockedOn::ALL.len()],
     /// The number of clients that claim idle entries.
     claims: usize,
     /// Ready keys, in the order in which they became ready.
     ready: VecDeque<(usize, Box<[u8]>)>,
+    /// The keys with clients in QWAIT that the current entry has changed.
+    awaited: Keys,
     /// Clients to unblock without serving them.
     to_unblock: VecDeque<(BlockedId, UnblockReason)>,
     /// Clients whose gateway nodes have sent `\0fetch`.
@@ -451,11 +464,34 @@ impl BlockedClients {
     pub(crate) fn signal(&mut self, db: usize, key: &[u8], gone: bool) {
         let Some(queue) = self.by_key.get_mut(&db).and_then(|keys| keys.get_mut(key)) else { return };
         let has = |kind: BlockedOn| !queue.numbers[kind as usize].is_empty();
+        if has(BlockedOn::Outcome) {
+            self.awaited.insert((db, key.into()));
+        }
         let is_wanted = !gone || has(BlockedOn::Group) || has(BlockedOn::Lock);
         if is_wanted && !queue.is_ready {
             queue.is_ready = true;
             self.ready.push_back((db, key.into()));
         }
+    }
+
+    /// Marks a deleted queue for its clients in QWAIT.
+    pub(crate) fn signal_outcomes(&mut self, db: usize, key: &[u8]) {
+        if self.counts[BlockedOn::Outcome as usize] > 0 {
+            self.awaited.insert((db, key.into()));
+        }
+    }
+
+    /// Takes a changed key, and returns the numbers of its clients in QWAIT.
+    pub(crate) fn take_awaited(&mut self) -> Option<Vec<u64>> {
+        let (db, key) = self.awaited.pop_first()?;
+        let queue = self.by_key.get(&db).and_then(|keys| keys.get(&key));
+        Some(
+            queue
+                .into_iter()
+                .flat_map(|queue| &queue.numbers[BlockedOn::Outcome as usize])
+                .copied()
+                .collect(),
+        )
     }
 
     /// The keys of a database that have blocked clients.

@@ -464,6 +464,9 @@ impl Keyspace {
     fn signal_if_gone(&mut self, db: usize, key: &[u8], value: &Value) {
         if matches!(value, Value::Queue(_)) {
             self.timers.changed(db, key);
+            if !is_injected(Bug::WaiterOutlivesQueue) {
+                self.blocked.signal_outcomes(db, key);
+            }
         }
         let is_stream = matches!(value, Value::Stream(_));
         if !self.blocked.is_empty() && (is_stream || self.blocked.any_on_locks()) {

@@ -60,6 +60,8 @@ pub(crate) struct UndoLog {
     has_all_keys: bool,
     changes: Vec<UndoRecord>,
     version: u64,
+    /// The records of a workspace have the versions of their shards, which cannot be compared with `version`.
+    is_in_workspace: bool,
     last_token: u64,
     effects: u64,
     users: Arc<Acl>,
@@ -79,7 +81,7 @@ impl UndoLog {
     /// Called before a record is changed or deleted.
     pub(super) fn save_old(&mut self, db: usize, hash: u64, record: &Record) {
         // A higher version means that this element has already changed the record.
-        if record.version() <= self.version {
+        if record.version() <= self.version || self.is_in_workspace {
             self.changes.push(UndoRecord::Record { db, hash, record: record.clone() });
         }
     }
@@ -103,6 +105,7 @@ impl Keyspace {
             has_all_keys: false,
             changes: Vec::new(),
             version: self.meta.version,
+            is_in_workspace: self.access_set.is_some(),
             last_token: self.meta.last_token,
             effects: self.effects,
             users: Arc::clone(&self.meta.users),
@@ -122,6 +125,28 @@ impl Keyspace {
         if let Some(undo) = &mut self.observers.undo {
             undo.has_all_keys = true;
         }
+    }
+
+    /// Runs commands whose keys are all available, and rolls them back. A workspace keeps only their lookups.
+    pub(crate) fn dry_run<T>(&mut self, run: impl FnOnce(&mut Self) -> T) -> T {
+        self.begin_undo_of_all_keys();
+        // What the journal notes for the lost-writes file cannot be undone.
+        let journal = self.observers.journal.take();
+        let writes = self
+            .access_set
+            .as_mut()
+            .map(|set| (std::mem::take(&mut set.steps), set.captures.clone(), set.is_too_large));
+        let element = self.regions().map(|regions| regions.recorder.element);
+        let result = run(self);
+        self.rollback();
+        if let Some((regions, element)) = self.observers.regions.as_mut().zip(element) {
+            regions.recorder.element = element;
+        }
+        self.observers.journal = journal;
+        if let Some((set, writes)) = self.access_set.as_mut().zip(writes) {
+            (set.steps, set.captures, set.is_too_large) = writes;
+        }
+        result
     }
 
     /// Whether the undo log was started by [`Self::begin_undo_of_all_keys`].

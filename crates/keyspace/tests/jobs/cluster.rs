@@ -3,7 +3,7 @@
 use quorate_keyspace::{
     BlockedId, Element, Host, Keyspace, NoHost, Outcome, Reply, SLOT_MAP_SETTING, SlotMap, TxnId, Workspace,
     acl::NODE_USER,
-    batch::{BatchBuilder, Header, SEMANTICS, SHARDED_EPOCH},
+    batch::{BatchBuilder, Header, SEMANTICS, SHARDED_EPOCH, only_element},
     keys_of,
 };
 use quorate_resp::{Protocol, words};
@@ -130,6 +130,24 @@ impl Cluster {
         if client.has_rerouted { self.across(user, 0, &args) } else { text(&client.reply) }
     }
 
+    /// Runs a transaction, starting in shard 0. Returns the error of EXEC, or nothing.
+    pub(super) fn exec(&mut self, lines: &[&str]) -> String {
+        let build = || {
+            let mut batch = BatchBuilder::new();
+            batch.begin_transaction(&[], lines.len());
+            lines
+                .iter()
+                .for_each(|line| batch.step_command(0, &Vec::from_iter(line.split(' ').map(str::as_bytes))));
+            batch
+        };
+        let client = self.apply(0, build());
+        if client.has_rerouted {
+            self.in_workspace(only_element(&build().finish_alone()))
+        } else {
+            text(&client.reply)
+        }
+    }
+
     /// Runs several commands in one entry of shard 0. Returns the last reply.
     pub(super) fn run_all(&mut self, user: &str, lines: impl IntoIterator<Item = String>) -> String {
         let user = self.shards[0].users().get(user.as_bytes()).expect("the user exists").number();
@@ -169,12 +187,13 @@ impl Cluster {
 
     /// Executes a command as a cross-shard transaction.
     fn across(&mut self, user: u64, db: usize, args: &[&[u8]]) -> String {
+        self.in_workspace(Element::Command { user, follows: false, db, args: args.into() })
+    }
+
+    fn in_workspace(&mut self, element: Element<'_>) -> String {
         let locks: Vec<TxnId> = (0..self.shards.len()).map(|shard| self.lock(shard, &[])).collect();
         let (mut workspace, slot_map) = (Workspace::new(), SlotMap::even(self.shards.len()));
-        workspace.begin(
-            slot_map.clone().into(),
-            &[Element::Command { user, follows: false, db, args: args.into() }],
-        );
+        workspace.begin(slot_map.clone().into(), &[element]);
         workspace.mark_all_locked();
         let mut client = Client::default();
         let mut ran = loop {

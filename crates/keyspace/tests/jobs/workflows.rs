@@ -3,14 +3,14 @@
 use super::cluster::Cluster;
 use crate::replica::Replica;
 
-fn cluster(lines: &[&str]) -> Cluster {
+pub(super) fn cluster(lines: &[&str]) -> Cluster {
     let mut c = Cluster::new(1);
     lines.iter().for_each(|line| assert!(!c.run(line).starts_with('-'), "{line}"));
     c
 }
 
 /// Claims all jobs that `QPOP q 1000 options` returns. Returns pairs of an ID and a token.
-fn claim(c: &mut Cluster, options: &str) -> Vec<(String, String)> {
+pub(super) fn claim(c: &mut Cluster, options: &str) -> Vec<(String, String)> {
     let reply = c.run(&format!("QPOP q 1000 COUNT 1000 {options}"));
     let job = |text: &str| {
         let mut fields = text.split(", ").map(str::to_owned);
@@ -20,12 +20,12 @@ fn claim(c: &mut Cluster, options: &str) -> Vec<(String, String)> {
     reply.split('[').filter_map(job).collect()
 }
 
-fn ids(c: &mut Cluster, options: &str) -> String {
+pub(super) fn ids(c: &mut Cluster, options: &str) -> String {
     claim(c, options).into_iter().map(|(id, _)| id).collect::<Vec<_>>().join(" ")
 }
 
 /// Claims the only available job, which must have this ID, and ends it with a command such as `QACK q TOKEN`.
-fn finish(c: &mut Cluster, id: &str, line: &str) {
+pub(super) fn finish(c: &mut Cluster, id: &str, line: &str) {
     let [(claimed, token)] = claim(c, "").try_into().expect("one job is available");
     assert_eq!((claimed.as_str(), c.run(&line.replace("TOKEN", &token)).as_str()), (id, "1"));
 }
@@ -178,9 +178,7 @@ pub(crate) fn a_job_runs_when_all_its_dependencies_have_completed() {
     c.settle();
     finish(&mut c, "a", "QACK q TOKEN");
     assert_eq!((ids(&mut c, ""), c.job("q", "sum", "state")), (String::new(), "delayed".to_owned()));
-    assert!(
-        c.read("QINFO q").contains("dependent, 2") && c.read("QINFO q ID sum").ends_with("dependencies, 1]")
-    );
+    assert!(c.read("QINFO q").contains("dependent, 2") && c.job("q", "sum", "dependencies") == "1");
     // WITHIN counts from the completion of the last dependency.
     c.pass(100);
     finish(&mut c, "2", "QCOMPLETE q TOKEN 7");

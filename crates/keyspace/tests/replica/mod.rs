@@ -69,6 +69,7 @@ impl Replica {
             gateway_seq: self.keyspace.gateway_cursor(1).map_or(1, |origin| origin.seq + 1),
             memory_short: false,
             few_replicas: false,
+            in_outage: false,
         }
     }
 

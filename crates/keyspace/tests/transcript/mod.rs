@@ -64,6 +64,7 @@ impl Server {
             gateway_seq: index,
             memory_short: false,
             few_replicas: false,
+            in_outage: false,
         };
         let mut batch = BatchBuilder::new();
         batch.command(0, args);

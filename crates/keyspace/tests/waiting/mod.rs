@@ -144,6 +144,7 @@ impl Pair {
             gateway_seq: last.map_or(1, |origin| origin.seq + 1),
             memory_short: false,
             few_replicas: false,
+            in_outage: false,
         };
         let payload = batch.finish(&header);
         self.origin.clients = clients.iter().map(|client| (*client).to_owned()).collect();

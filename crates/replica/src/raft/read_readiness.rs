@@ -1,9 +1,14 @@
-//! Tracks the last successful linearizable read, which decides whether the node is ready for clients.
+//! Tracks the last successful linearizable read, which decides whether the node is ready for clients, and whether there is an outage.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_env::Instant;
+
+/// A read that is overdue by this much marks an outage.
+const OUTAGE_MIN: Duration = Duration::from_secs(1);
+/// After an outage, workers get as long as it has lasted to renew their claims, up to this limit.
+const GRACE_MAX: Duration = Duration::from_secs(10);
 
 /// When the read index of the last completed read was requested. The completion time would prove less, because the leader may have been
 /// gone by then.
@@ -12,6 +17,10 @@ pub(crate) struct ReadFreshness {
     asked: AtomicU64,
     /// When the first read index was requested since the last one was granted, or 0.
     unconfirmed_since: AtomicU64,
+    /// The longest time between two reads of a healthy replica, in nanoseconds.
+    usual_gap: AtomicU64,
+    /// The end of the grace period after the last outage.
+    grace_end: AtomicU64,
 }
 
 impl ReadFreshness {
@@ -36,7 +45,25 @@ impl ReadFreshness {
 
     /// Records a completed read whose read index was requested at `asked`.
     pub(crate) fn record(&self, asked: Instant) {
-        self.asked.fetch_max(asked.as_nanos(), Ordering::Relaxed);
+        let previous = self.asked.fetch_max(asked.as_nanos(), Ordering::Relaxed);
+        let gap = Duration::from_nanos(asked.as_nanos().saturating_sub(previous));
+        if previous > 0 && self.is_outage(gap) {
+            self.grace_end.fetch_max((Instant::now() + gap.min(GRACE_MAX)).as_nanos(), Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn set_usual_gap(&self, gap: Duration) {
+        self.usual_gap.store(gap.as_nanos() as u64, Ordering::Relaxed);
+    }
+
+    fn is_outage(&self, gap: Duration) -> bool {
+        gap > OUTAGE_MIN + Duration::from_nanos(self.usual_gap.load(Ordering::Relaxed))
+    }
+
+    /// Whether reads have stalled, or have only just resumed. That covers a lost quorum and a stall of this node.
+    pub(crate) fn is_in_outage(&self) -> bool {
+        self.age().is_some_and(|age| self.is_outage(age))
+            || Instant::now().as_nanos() < self.grace_end.load(Ordering::Relaxed)
     }
 
     /// The time since then, or `None` if no read has completed in this run.

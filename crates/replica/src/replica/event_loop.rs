@@ -482,6 +482,7 @@ impl Replica {
             seed: consensus.env.random.next_u64(),
             memory_short: consensus.proposer.memory_short.load(Ordering::Relaxed),
             few_replicas: consensus.proposer.few_replicas.load(Ordering::Relaxed),
+            in_outage: consensus.freshness.is_in_outage(),
         }
     }
 
@@ -564,9 +565,7 @@ impl Replica {
         for run in inner.parked.expire(limit) {
             inner.fail_parked(run);
         }
-        if inner.non_hosting.is_some() {
-            inner.dispatcher.skip_if_stalled(inner.keyspace.index());
-        }
+        self.shared.consensus.freshness.set_usual_gap(self.read_gap_max());
         inner.reads.probe_if_idle(self.idle_read_interval());
         let log = inner.identity.is_shard_zero().then(|| self.shared.consensus.log.stats());
         match log.and_then(|log| inner.stall_detector.check_disk(&log)) {

@@ -1,7 +1,7 @@
 //! Delivers events to this node's clients: the effects of applied entries, and messages published on other nodes (R18).
 
 use std::cell::{Cell, RefCell};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use quorate_keyspace::{Interest, Keyspace, KeyspaceEvent};
 
 use crate::transport::{InboxPermit, Publication};
 
-/// How long messages wait for a shard that this node does not host, and that makes no progress. A failover takes less.
+/// How long messages wait for a shard that makes no progress. A failover takes less.
 const STALL_LIMIT: Duration = Duration::from_secs(3);
 
 /// Receives events in order: those of each applied entry, and messages from other nodes. The second argument has the client ID of each
@@ -40,6 +40,8 @@ struct Waiting {
     messages: VecDeque<(Publication, InboxPermit)>,
     /// The applied index of each shard, or `u64::MAX` if messages no longer wait for it.
     applied: Vec<u64>,
+    /// For each shard, the highest index that a delivered message has followed while the shard was skipped.
+    announced: BTreeMap<usize, u64>,
 }
 
 impl PendingMessages {
@@ -65,9 +67,19 @@ impl PendingMessages {
             .is_some_and(|after| *after > index)
     }
 
+    /// Records that subscribers get a message that may be ahead of the skipped shards.
+    fn note_announced(&self, publication: &Publication) {
+        let Waiting { applied, announced, .. } = &mut *self.0.borrow_mut();
+        for (shard, after) in publication.after.iter().enumerate() {
+            if applied.get(shard) == Some(&u64::MAX) {
+                announced.entry(shard).and_modify(|index| *index = *after.max(index)).or_insert(*after);
+            }
+        }
+    }
+
     /// Takes the first message, if every shard has applied its publisher's writes.
     fn take_due(&self) -> Option<(Publication, InboxPermit)> {
-        let Waiting { messages, applied } = &mut *self.0.borrow_mut();
+        let Waiting { messages, applied, .. } = &mut *self.0.borrow_mut();
         messages.pop_front_if(|(publication, _)| {
             let mut applied = applied.iter().copied().chain(std::iter::repeat(0));
             publication.after.iter().all(|after| *after <= applied.next().expect("endless"))
@@ -137,8 +149,12 @@ impl EventDispatcher {
         }
     }
 
-    /// Called regularly for a shard that this node does not host. If the shard makes no progress, messages stop waiting for it. Reads of
-    /// it go to its leader, so they still see the publisher's writes.
+    /// Whether a delivered message has followed a later entry than `index`.
+    pub(crate) fn lags_behind_messages(&self, index: u64) -> bool {
+        self.sink.pending.0.borrow().announced.get(&self.shard).is_some_and(|announced| *announced > index)
+    }
+
+    /// If the shard has made no progress since earlier calls, messages stop waiting for it.
     pub(crate) fn skip_if_stalled(&mut self, index: u64) {
         let since = self.stalled.take().filter(|(at, _)| *at == index).map(|(_, since)| since);
         if self.skipped_at == Some(index) || !self.sink.pending.waits_for(self.shard, index) {
@@ -157,6 +173,9 @@ impl EventDispatcher {
         self.skipped_at.take_if(|at| *at != index);
         self.sink.pending.note_applied(self.shard, self.skipped_at.map_or(index, |_| u64::MAX));
         while let Some((publication, _held)) = self.sink.pending.take_due() {
+            if self.sink.interest.get().messages {
+                self.sink.pending.note_announced(&publication);
+            }
             let Publication { channel, message, sharded, .. } = publication;
             let (channel, message) = (channel.as_ref().into(), message.as_ref().into());
             (self.sink.on_events)(&[KeyspaceEvent::Message { channel, message, sharded }], &[]);

@@ -319,6 +319,8 @@ pub(crate) struct Stamp {
     pub(crate) memory_short: bool,
     /// Whether there are fewer other voters than writes require.
     pub(crate) few_replicas: bool,
+    /// Whether the log is in or just after an outage.
+    pub(crate) in_outage: bool,
 }
 
 /// Trims excess capacity, because the bytes stay in the log's cache for a while, which counts only their length.
@@ -713,13 +715,14 @@ impl Outbox {
         }
         let (gateway_node, gateway_start, gateway_epoch) = (self.node, self.start, self.epoch);
         let header = move || {
-            let Stamp { time_ms, seed, memory_short, few_replicas } = stamp();
+            let Stamp { time_ms, seed, memory_short, few_replicas, in_outage } = stamp();
             Header {
                 semantics: level,
                 time_ms,
                 seed,
                 memory_short,
                 few_replicas,
+                in_outage,
                 term: target.term,
                 gateway_node,
                 gateway_start,

@@ -92,6 +92,17 @@ impl Node {
         }
     }
 
+    /// Keeps messages flowing past stalled logs (R41). A node without any quorum keeps its READONLY reads instead.
+    fn skip_stalled_logs(&self) {
+        let logs = self.shards.all();
+        let has_quorum = self.shards.is_multi_shard() && (0..logs.len()).any(|log| !self.lacks_quorum(log));
+        if !is_injected(Bug::StalledLogStopsMessages) {
+            logs.iter()
+                .filter(|log| has_quorum || log.is_non_hosting())
+                .for_each(|log| log.skip_if_stalled());
+        }
+    }
+
     /// Starts to disconnect a client if another node may serve it better.
     fn review_client(&self, c: &Connection) {
         if c.disconnect.get().is_some() || c.link.borrow().secret.is_some() {
@@ -169,6 +180,7 @@ pub(crate) async fn watch(node: Rc<Node>) {
     while !is_injected(Bug::IsolatedNodeKeepsClients) {
         clock::sleep(POLL_INTERVAL).await;
         node.measure_quorum_waits();
+        node.skip_stalled_logs();
         if !node.is_ready() || !node.config.quorum_loss_disconnect() {
             continue;
         }

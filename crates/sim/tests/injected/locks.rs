@@ -102,6 +102,26 @@ fn dead_worker(seed: u64) -> Vec<Violation> {
 /// There is no leader for some seconds. A worker finishes its job meanwhile and reports that as soon as it can; another worker waits for a
 /// job.
 fn outage(seed: u64) -> Vec<Violation> {
+    job_through_outage(seed, |lab, _| {
+        (1..=3).for_each(|n| lab.isolate(n));
+        lab.run_for(4 * SECOND);
+        lab.heal();
+    })
+}
+
+/// The same, but the leader keeps its term, because its followers stand still.
+fn outage_in_one_term(seed: u64) -> Vec<Violation> {
+    job_through_outage(seed, |lab, followers| {
+        let (machines, term) = (followers.map(|n| lab.c.machine(n)), lab.c.view(1).map(|view| view.term));
+        machines.iter().for_each(|machine| lab.c.world().pause(*machine));
+        lab.run_for(4 * SECOND);
+        machines.iter().for_each(|machine| lab.c.world().resume(*machine));
+        lab.run_for(SECOND);
+        assert_eq!(lab.c.view(1).map(|view| view.term), term);
+    })
+}
+
+fn job_through_outage(seed: u64, outage: impl FnOnce(&mut Lab, [usize; 2])) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, Settings::default());
     let [_, first, second] = lab.roles()[..] else { unreachable!("three nodes") };
     let (mut worker, mut idle) = (lab.c.connect(first), lab.c.connect(second));
@@ -110,9 +130,7 @@ fn outage(seed: u64) -> Vec<Violation> {
         lab.c.call(&mut worker, &[b"QPOP", b"mail", b"1000"], 5 * SECOND).expect("a majority is there");
     let job = taken.as_array().and_then(|jobs| jobs[0].as_array()).expect("a job");
     let token = job[0].as_int().expect("a token").to_string();
-    (1..=3).for_each(|n| lab.isolate(n));
-    lab.run_for(4 * SECOND);
-    lab.heal();
+    outage(&mut lab, [first, second]);
     while !lab.has_leader() {
         lab.run_for(SECOND / 100);
     }
@@ -144,6 +162,7 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::LeaseOutlivesDelete, old_answer, 1),
     (Bug::JobNotRedelivered, dead_worker, 1),
     (Bug::OutageRedeliversJobs, outage, 1),
+    (Bug::OutageRedeliversJobs, outage_in_one_term, 1),
     (Bug::JobRunsAsWrongUser, borrowed_permissions, 1),
     (Bug::FencingTokenUnchecked, late_holder, 1),
     (Bug::RetryCountsTwice, lost_answer, 1),

@@ -13,6 +13,8 @@ use super::{Scenario, repair};
 pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::ForwardedReadSkipsReadIndex, a_deposed_leader_serves_a_non_hosting_node, 1),
     (Bug::ForwardedReadIgnoresLock, a_forwarded_read_follows_a_commit_record, 1),
+    (Bug::StalledLogStopsMessages, a_message_is_ahead_of_a_log_without_a_majority, 1),
+    (Bug::LocalReadBehindMessage, a_message_is_ahead_of_a_log_without_a_majority, 1),
     (Bug::PipelineRunsOverlap, the_first_log_of_a_pipeline_is_slow, 1),
     (Bug::PipelineOutlivesFailure, the_first_log_of_a_pipeline_has_no_majority, 1),
     (Bug::PreparedRunOutOfOrder, pipelines_share_hot_keys, 3),
@@ -123,6 +125,34 @@ fn messages_flow_while_one_log_has_no_majority() {
     scene.lab.run_for(4 * SECOND);
     let first = subscriber.value().and_then(|message| message.as_array()?.last().cloned());
     assert_eq!(text(first), "written");
+}
+
+/// The subscriber's node hosts the log, and lacks its last entry.
+fn a_message_is_ahead_of_a_log_without_a_majority(seed: u64) -> Vec<Violation> {
+    let mut scene = Scene::new(seed, 6, Settings::default());
+    let (log, lost, survivor) = scene.losable();
+    let (key, lab) = (key_in(log, "k"), &mut scene.lab);
+    let (mut subscriber, publisher) = (lab.c.connect(survivor), lab.connect(scene.hosts[3 - log][1]));
+    subscriber.send(&[b"SUBSCRIBE", b"c"]);
+    ask(lab, publisher, &format!("SET {key} old"));
+    lab.run_for(SECOND);
+    assert!(subscriber.value().is_some());
+    lab.delay(lost[0], survivor, 200 * MS);
+    assert_eq!(text(ask(lab, publisher, &format!("SET {key} new"))), "OK");
+    lost.iter().for_each(|n| lab.c.power_loss(*n));
+    lab.run_for(5 * SECOND);
+    let reader = lab.connect_readonly(survivor);
+    assert_eq!(text(ask(lab, reader, &format!("GET {key}"))), "old");
+
+    ask(lab, publisher, "PUBLISH c changed");
+    lab.run_for(5 * SECOND);
+    let (is_delivered, seen) = (subscriber.value().is_some(), text(ask(lab, reader, &format!("GET {key}"))));
+    unless(
+        lab,
+        is_delivered && seen != "old",
+        Promise::Messages,
+        format!("delivered: {is_delivered}, then read: {seen}"),
+    )
 }
 
 fn a_deposed_leader_serves_a_non_hosting_node(seed: u64) -> Vec<Violation> {

@@ -30,7 +30,10 @@ const COUNTED = ["waiting", "taken", "delayed", "dead", "stuck"];
 const RETRYABLE = ["dead", "paused"];
 const NOT_CANCELLABLE = ["taken", "stuck", "done", "undone"];
 /** @type {Map<string, string>} */
-const FIELD_LABELS = new Map([["tries", "Attempts"], ["due-ms", "Due"], ["group", "Group"], ["schedule", "Schedule"], ["step", "Saga step"], ["reason", "Reason"]]);
+const FIELD_LABELS = new Map([
+    ["task", "Task"], ["tries", "Attempts"], ["max-tries", "Attempt limit"], ["due-ms", "Due"], ["group", "Group"], ["schedule", "Schedule"],
+    ["step", "Saga step"], ["reason", "Reason"], ["uid", "UID"], ["inputs", "Depends on"],
+]);
 /** The number of jobs that QJOB handles for `*`. */
 const ALL_MAX = 10_000;
 
@@ -94,7 +97,8 @@ export const refreshCounts = oneAtATime(loadCounts);
 
 /** @param {Job} job */
 function jobCard(job) {
-    const { id, job: payload, state, ...rest } = job.fields;
+    const { id, job: payload, state, trace, ...rest } = job.fields;
+    if (Array.isArray(rest.inputs)) rest.inputs = rest.inputs.map(text).join(", ");
     const [label, tone] = STATES.get(text(state)) ?? [text(state), "faint"];
     const actions = make("div", { class: "controls" });
     const allowed = view.queue?.allowed ?? [];
@@ -108,7 +112,8 @@ function jobCard(job) {
         return /** @type {[string, string]} */ ([FIELD_LABELS.get(field) ?? field, shown]);
     });
     const heading = make("div", { class: "heading" }, make("h3", {}, code(text(id)), badge(label.toLowerCase(), tone)), actions);
-    return make("article", { class: "job" }, heading, text(payload) && make("pre", {}, text(payload)), cut("job") && note(cut("job")), facts(details));
+    const stack = text(trace) && make("pre", { class: "trace", "aria-label": "Stack trace" }, text(trace));
+    return make("article", { class: "job" }, heading, text(payload) && make("pre", {}, text(payload)), cut("job") && note(cut("job")), facts(details), stack);
 }
 
 async function loadJobs() {

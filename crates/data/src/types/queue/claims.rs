@@ -2,7 +2,7 @@
 
 use quorate_inject::{Bug, is_injected};
 
-use super::{BATCH_SIZE, Job, Queue, QueueTime, State};
+use super::{BATCH_SIZE, ClaimRequest, Job, Queue, QueueTime, State, TRACE_BYTES_MAX};
 
 /// The reason why a worker releases a job, which decides what happens to the job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,7 +15,59 @@ pub enum ReleaseMode {
     Fatal,
 }
 
+/// A job as its worker gets it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Claim {
+    /// The claimed job.
+    pub job: Job,
+    /// Its limit on attempts.
+    pub max_tries: u64,
+    /// The worker must start the claim before it runs the job: this is the last attempt, or the job may have crashed another worker.
+    pub must_start: bool,
+}
+
+/// A request claims no further job beyond this size. A reply that is too large to be delivered would be repeated without end.
+const REQUEST_BYTES_MAX: usize = 1 << 20;
+/// The most batches of due jobs that one job with a priority makes ready.
+const PRIORITY_BATCHES_MAX: usize = 100;
+
 impl Queue {
+    /// The limit on the attempts of a job.
+    #[must_use]
+    pub fn max_tries(&self, job: &Job) -> u64 {
+        job.details().max_tries.unwrap_or(self.settings.tries)
+    }
+
+    fn is_last_attempt(&self, job: &Job) -> bool {
+        u64::from(job.tries) >= self.max_tries(job) && !job.is_compensating()
+    }
+
+    pub(super) fn describe_claim(&self, job: Job, is_redelivery: bool) -> Claim {
+        Claim {
+            max_tries: self.max_tries(&job),
+            must_start: is_redelivery || self.is_last_attempt(&job),
+            job,
+        }
+    }
+
+    /// Called after a job with a priority was added. It can overtake others only when all jobs that were due before it are ready.
+    pub fn order_due_jobs(&mut self, now: QueueTime) {
+        for _ in 0..PRIORITY_BATCHES_MAX {
+            if !self.make_ready(now) {
+                break;
+            }
+        }
+    }
+
+    /// Replaces the stack trace of a claimed job.
+    pub fn set_trace(&mut self, token: u64, trace: &[u8]) {
+        let differs = |number: &u64| self.job(*number).is_some_and(|job| job.details().trace != trace);
+        if let Some(number) = self.claimed_job(token).filter(differs) {
+            let trace = trace[..trace.len().min(TRACE_BYTES_MAX)].into();
+            self.update_job(number, |job| job.change_details(|details| details.trace = trace));
+        }
+    }
+
     pub(super) fn due(&self, now: QueueTime) -> usize {
         self.waiting.position(|(due, _)| *due <= now.ms)
     }
@@ -87,8 +139,10 @@ impl Queue {
         let late: Vec<u64> =
             self.claimed.range(before..self.overdue(None, now).max(before)).map(|(_, n)| *n).collect();
         for number in late {
-            let is_last = |job: &Job| u64::from(job.tries) >= self.settings.tries && !job.is_compensating();
-            if self.job(number).is_some_and(|job| is_last(job) || job.is_cancelled) {
+            if self
+                .job(number)
+                .is_some_and(|job| self.is_last_attempt(job) && !job.is_unstarted() || job.is_cancelled)
+            {
                 self.fail(number, now.ms, b"its time was over, and it was taken too often");
             }
         }
@@ -96,6 +150,7 @@ impl Queue {
     }
 
     /// Claims up to `count` jobs, from one group or from all, with a visibility timeout of `ms`. `token` issues a fencing token.
+    /// With a `request`, the claims are unstarted.
     ///
     /// A batch contains at most one redelivered job, because such a job may crash its worker and take the rest of the batch with it.
     pub fn claim(
@@ -104,11 +159,16 @@ impl Queue {
         now: QueueTime,
         ms: u64,
         count: usize,
+        request: Option<ClaimRequest>,
         mut token: impl FnMut() -> u64,
-    ) -> Vec<Job> {
+    ) -> Vec<Claim> {
         self.advance_to(now);
-        let (mut claimed, mut has_redelivery) = (Vec::new(), false);
-        while claimed.len() < count && !self.settings.is_paused && self.rate_room(now) > 0 {
+        let (mut claimed, mut has_redelivery, mut bytes) = (Vec::new(), false, 0);
+        while claimed.len() < count
+            && bytes < REQUEST_BYTES_MAX
+            && !self.settings.is_paused
+            && self.rate_room(now) > 0
+        {
             let has_room = (self.claimed.len() as u64) < self.settings.limit;
             let ready = self.groups.next(group).filter(|_| has_room);
             let late = group.map_or(Some(&self.claimed), |group| self.groups.claimed(group));
@@ -129,12 +189,20 @@ impl Queue {
             has_redelivery |= is_redelivery;
             let state = State::Claimed { token: token(), until_ms: now.ms + ms };
             self.update_job(number, |job| {
-                job.tries = job.tries.saturating_add(u32::from(!is_injected(Bug::OnlyFailuresCount)));
-                job.state = state;
+                if job.is_unstarted() {
+                    // The attempt stays the same, so the replay of lost writes recognizes the new claim by this time.
+                    job.due_ms = now.ms;
+                } else {
+                    job.tries = job.tries.saturating_add(u32::from(!is_injected(Bug::OnlyFailuresCount)));
+                }
+                (job.state, job.request) = (state, request);
             });
             if let Some(job) = self.job(number).cloned() {
+                if request.is_some() {
+                    bytes += job.task.text.len() + job.name.len() + job.details().task_name.len();
+                }
                 self.count_claim(&job.task.group, now);
-                claimed.push(job);
+                claimed.push(self.describe_claim(job, is_redelivery));
             }
         }
         claimed
@@ -159,11 +227,7 @@ impl Queue {
 
     /// Extends the visibility timeout of a claim to at least `until_ms`. Returns false if the fencing token is stale.
     pub fn extend(&mut self, token: u64, until_ms: u64) -> bool {
-        let longer = |job: &mut Job| {
-            if let State::Claimed { until_ms: end, .. } = &mut job.state {
-                *end = until_ms.max(*end);
-            }
-        };
+        let longer = |job: &mut Job| job.extend_claim(until_ms);
         self.claimed_job(token).map(|number| self.update_job(number, longer)).is_some()
     }
 
@@ -178,17 +242,24 @@ impl Queue {
         reason: &[u8],
     ) -> bool {
         let Some(number) = self.claimed_job(token) else { return false };
-        let is_last = |job: &Job| u64::from(job.tries) >= self.settings.tries && !job.is_compensating();
         let ends = self.job(number).is_some_and(|job| match how {
             _ if job.is_cancelled => true,
             ReleaseMode::Silent => false,
-            ReleaseMode::Failed => is_last(job),
+            ReleaseMode::Failed => self.is_last_attempt(job),
             ReleaseMode::Fatal => !job.is_compensating(),
         });
         if ends {
             // The worker has stopped, so nothing has to wait for its visibility timeout.
             self.update_job(number, |job| job.state = State::Waiting);
             self.fail(number, now_ms, reason);
+            return true;
+        }
+        if how == ReleaseMode::Silent && delay_ms.is_none() && self.job(number).is_some_and(Job::is_unstarted)
+        {
+            // It keeps its place in the queue.
+            self.update_job(number, |job| {
+                (job.state, job.tries) = (State::Waiting, job.tries.saturating_sub(1))
+            });
             return true;
         }
         let delay_ms = delay_ms.or((how == ReleaseMode::Silent).then_some(0));

@@ -10,22 +10,25 @@ use std::sync::Arc;
 
 use quorate_inject::{Bug, is_injected};
 
-use super::{Job, JobOutcome, Queue, State, add, remove_sorted};
+use super::index::numbers_at;
+use super::{Job, Queue, State, add, remove_sorted};
 
 /// The most jobs that one job waits for, and the most jobs that `QADD` lets wait for one job.
 pub const DEPENDENCIES_MAX: usize = 1000;
 
 /// The deadline of a job whose dependency has failed.
 const PAST_MS: u64 = 1;
-/// The bytes of a dependency's ID that a failure reason includes.
-const SHOWN_BYTES_MAX: usize = 200;
+/// The bytes of an ID that a failure reason includes.
+pub(super) const SHOWN_BYTES_MAX: usize = 200;
 
 impl Queue {
-    /// The job that a new job with `AFTER id` depends on. `None` if it has completed, or is not in the queue.
+    /// Whether all dependencies of a dead-letter job have completed or are on their way, given the sorted jobs that are retried with it.
     #[must_use]
-    pub fn dependency(&self, id: &[u8]) -> Option<u64> {
-        let job = self.job(*self.resolve_id(id).last()?)?;
-        (!matches!(job.state, State::Ended { how: JobOutcome::Done, .. })).then_some(job.number)
+    pub fn can_follow_dependencies(&self, job: &Job, retried: &[u64]) -> bool {
+        let completes =
+            |job: &Job| !job.is_finished() || job.is_done() || retried.binary_search(&job.number).is_ok();
+        job.after.iter().all(|number| self.job(*number).is_some_and(completes))
+            || is_injected(Bug::RetryIgnoresDependency)
     }
 
     /// The number of jobs that wait for this one.
@@ -66,16 +69,21 @@ impl Queue {
 
     /// Records that a job has completed. The jobs that waited only for it become due.
     pub(super) fn release_dependents(&mut self, number: u64, now_ms: u64) {
+        // A dead-letter job could not tell later whether a missing dependency has completed or was cancelled.
+        let is_dead = |reader: &u64| self.job(*reader).is_some_and(Job::is_dead_letter);
+        for reader in Vec::from_iter(numbers_at(&self.readers, number).filter(is_dead)) {
+            self.remove_dependency(reader, number);
+        }
+        self.release_waiting(number, now_ms);
+    }
+
+    /// Like [`Self::release_dependents`], but leaves dead-letter jobs as they are.
+    pub(super) fn release_waiting(&mut self, number: u64, now_ms: u64) {
         for dependent in self.dependents_of(number) {
             let Some(job) = self.job(dependent) else { continue };
             if job.after.len() > 1 && !is_injected(Bug::DependentRunsEarly) {
-                // Relinking the job would take time in proportion to all its dependencies.
                 remove_sorted(&mut self.dependents, &(number, dependent));
-                let at = self.jobs.position(|job| job.number < dependent);
-                self.jobs.update(at, |job| {
-                    let job = Arc::make_mut(job);
-                    job.after = job.after.iter().copied().filter(|other| *other != number).collect();
-                });
+                self.remove_dependency(dependent, number);
                 continue;
             }
             let state = if self.is_name_in_use(&job.name) { State::Blocked } else { State::Waiting };
@@ -85,6 +93,15 @@ impl Queue {
                 job.expires_at_ms = job.deadline_from(job.due_ms);
             });
         }
+    }
+
+    /// Changes no index. Relinking the job would take time in proportion to all its dependencies.
+    fn remove_dependency(&mut self, dependent: u64, number: u64) {
+        let at = self.jobs.position(|job| job.number < dependent);
+        self.jobs.update(at, |job| {
+            let job = Arc::make_mut(job);
+            job.after = job.after.iter().copied().filter(|other| *other != number).collect();
+        });
     }
 
     /// Records that a job has failed or is about to be removed. The jobs that wait for it fail at the next timer.
@@ -117,7 +134,6 @@ impl Queue {
 
     /// The dependencies that a retried job waits for: those that can still complete, if necessary after a retry of their own.
     pub(super) fn open_dependencies(&self, job: &Job) -> Box<[u64]> {
-        let is_open = |job: &Job| !job.is_finished() || job.is_dead_letter();
-        job.after.iter().copied().filter(|number| self.job(*number).is_some_and(is_open)).collect()
+        job.after.iter().copied().filter(|number| self.job(*number).is_some_and(Job::may_run)).collect()
     }
 }

@@ -26,9 +26,11 @@ use quorate_inject::{Bug, is_injected};
 
 use super::snapshot::{put_job, take_job};
 use super::{
-    DEPENDENCIES_MAX, DEPENDENCY_BYTES, Job, JobOutcome, PROGRESS_BYTES_MAX, Queue, Reservation, Saga,
-    Schedule, Settings, State, Step, Task,
+    ClaimRequest, DEPENDENCIES_MAX, DEPENDENCY_BYTES, Job, JobOutcome, PROGRESS_BYTES_MAX, Queue,
+    Reservation, Saga, Schedule, Settings, State, Step, TASK_NAME_BYTES_MAX, TRACE_BYTES_MAX,
+    TRIES_LIMIT_MAX, Task,
 };
+use crate::level::Behaviour;
 use crate::rdb::PayloadError;
 use crate::varint::{DecodeError, put_bytes, put_varint, take_bytes, take_varint};
 
@@ -123,7 +125,7 @@ impl Queue {
 
 impl<'a> PortableQueue<'a> {
     /// Parses and validates the body of a payload.
-    pub(crate) fn decode(mut body: &'a [u8]) -> Result<Self, PayloadError> {
+    pub(crate) fn decode(mut body: &'a [u8], level: &Behaviour) -> Result<Self, PayloadError> {
         let body = &mut body;
         let last = take_in(body, 0, NUMBER_MAX)?;
         let mut settings = Settings {
@@ -158,10 +160,12 @@ impl<'a> PortableQueue<'a> {
                 return Err(PayloadError::Format);
             }
             let mut job = take_job(encoded)?;
-            if !queue.can_append(&job) {
+            if !queue.can_append(&job) || !level.identifies_jobs && needs_version_8(&job) {
                 return Err(PayloadError::Format);
             }
-            overhead += JOB_OVERHEAD_BYTES + size_of_val(steps(&job)) + job.after.len() * DEPENDENCY_BYTES;
+            overhead += JOB_OVERHEAD_BYTES
+                + size_of_val(steps(&job))
+                + (job.after.len() + job.details().inputs.len()) * DEPENDENCY_BYTES;
             if overhead > OVERHEAD_BYTES_MAX {
                 return Err(PayloadError::TooLarge);
             }
@@ -213,6 +217,7 @@ impl<'a> PortableQueue<'a> {
             && tasks(job).all(|task| task.caller.is_none_or(|owner| owner < owners && Some(owner) == first))
             && has_valid_numbers(job)
             && has_valid_reports(job)
+            && has_valid_details(job)
             && self.has_valid_dependencies(job)
             && match &job.saga {
                 Some(saga) => is_valid_saga(job, saga),
@@ -224,7 +229,7 @@ impl<'a> PortableQueue<'a> {
     fn has_valid_dependencies(&self, job: &Job) -> bool {
         let is_open = |number: &u64| {
             let found = self.jobs.binary_search_by_key(number, |other| other.number).map(|at| &self.jobs[at]);
-            found.is_ok_and(|other| !other.is_finished() || other.is_dead_letter())
+            found.is_ok_and(Job::may_run)
         };
         let Some(last) = job.after.last() else { return job.state != State::Dependent };
         let ends = job.state == State::Dependent && (job.expires_at_ms > 0 || job.after.iter().all(is_open));
@@ -236,9 +241,10 @@ impl<'a> PortableQueue<'a> {
     }
 
     fn respects_keep(&self) -> bool {
-        let ended = self.jobs.iter().filter(|job| job.is_finished()).count();
-        let sagas = self.jobs.iter().filter(|job| is_finished_saga(job)).count();
-        let dead = self.jobs.iter().filter(|job| job.is_dead_letter()).count();
+        let counted = || self.jobs.iter().filter(|job| !job.details().is_retained);
+        let ended = counted().filter(|job| job.is_finished()).count();
+        let sagas = counted().filter(|job| is_finished_saga(job)).count();
+        let dead = counted().filter(|job| job.is_dead_letter()).count();
         sagas.max(dead).max(ended - sagas - dead) as u64 <= self.settings.keep
     }
 
@@ -264,6 +270,7 @@ fn take_in(body: &mut &[u8], min: u64, max: u64) -> Result<u64, DecodeError> {
 
 /// Removes the cluster-specific parts from the state of a job.
 pub(super) fn detach(job: &mut Job) {
+    job.request = job.request.and(Some(ClaimRequest::REVOKED));
     match &mut job.state {
         State::Claimed { token, .. } => *token = u64::MAX - job.number,
         State::Running => job.state = State::Waiting,
@@ -312,6 +319,26 @@ fn has_valid_reports(job: &Job) -> bool {
     job.result.as_ref().is_none_or(|result| result.len() <= TEXT_BYTES_MAX)
         && job.progress.len() <= PROGRESS_BYTES_MAX
         && (!job.is_cancelled || may_be_cancelled)
+}
+
+fn needs_version_8(job: &Job) -> bool {
+    job.request.is_some()
+        || job.details.is_some()
+        || !job.schedule.is_empty() && Schedule::parse_basic(&job.schedule).is_none()
+}
+
+fn has_valid_details(job: &Job) -> bool {
+    let details = job.details();
+    details.task_name.len() <= TASK_NAME_BYTES_MAX
+        && details.trace.len() <= TRACE_BYTES_MAX
+        && details.max_tries.is_none_or(|tries| (1..=TRIES_LIMIT_MAX).contains(&tries))
+        && details.backoff_ms.is_none_or(|ms| ms <= DAY_MS)
+        && details.failed_run <= NUMBER_MAX
+        && details.inputs.len() <= DEPENDENCIES_MAX
+        && details.inputs.last().is_none_or(|last| *last < job.number)
+        && (!details.is_retained || job.is_done() && details.inputs.is_empty())
+        && (!details.is_superseded || job.is_finished())
+        && (job.request.is_none() || matches!(job.state, State::Claimed { .. }))
 }
 
 fn is_valid_plain_job(job: &Job) -> bool {

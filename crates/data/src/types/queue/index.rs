@@ -2,7 +2,18 @@
 
 use std::sync::Arc;
 
-use super::{Job, JobOutcome, Queue, State, add, remove_sorted};
+use super::{Job, JobIndex, JobOutcome, Queue, State, add, remove_sorted};
+
+/// The job numbers that an index has under a key.
+pub(super) fn numbers_at(index: &JobIndex, key: u64) -> impl Iterator<Item = u64> {
+    let from = index.position(|(other, _)| *other < key);
+    index.range(from..index.len()).map_while(move |(other, number)| (*other == key).then_some(*number))
+}
+
+/// The entries of a job in [`Queue::readers`].
+fn reads(job: &Job) -> impl Iterator<Item = (u64, u64)> {
+    job.details().inputs.iter().filter(|_| job.may_run()).map(|input| (*input, job.number))
+}
 
 impl Queue {
     /// A job by its number.
@@ -19,6 +30,8 @@ impl Queue {
     }
 
     pub(super) fn link(&mut self, job: &Job) {
+        reads(job).for_each(|entry| add(&mut self.readers, entry));
+        job.request.iter().for_each(|request| add(&mut self.requests, (request.0.get(), job.number)));
         match job.state {
             State::Waiting if job.task.caller.is_some() => add(&mut self.calls, job.order()),
             State::Running => add(&mut self.calls, job.order()),
@@ -39,6 +52,7 @@ impl Queue {
                 self.groups.add_claimed(&job.task.group, job.order());
             }
             State::Ended { how: JobOutcome::DeadLetter, .. } => add(&mut self.dead_letters, job.order()),
+            State::Ended { .. } if job.details().is_retained => self.retained += 1,
             State::Ended { .. } if job.saga.is_none() => add(&mut self.results, job.order()),
             State::Ended { .. } => add(&mut self.finished_sagas, job.order()),
         }
@@ -57,6 +71,10 @@ impl Queue {
     }
 
     pub(super) fn unlink(&mut self, job: &Job) {
+        reads(job).for_each(|entry| remove_sorted(&mut self.readers, &entry));
+        job.request
+            .iter()
+            .for_each(|request| remove_sorted(&mut self.requests, &(request.0.get(), job.number)));
         match job.state {
             State::Waiting if job.task.caller.is_some() => remove_sorted(&mut self.calls, &job.order()),
             State::Running => remove_sorted(&mut self.calls, &job.order()),
@@ -82,6 +100,7 @@ impl Queue {
             State::Ended { how: JobOutcome::DeadLetter, .. } => {
                 remove_sorted(&mut self.dead_letters, &job.order())
             }
+            State::Ended { .. } if job.details().is_retained => self.retained -= 1,
             State::Ended { .. } if job.saga.is_none() => remove_sorted(&mut self.results, &job.order()),
             State::Ended { .. } => remove_sorted(&mut self.finished_sagas, &job.order()),
         }
@@ -100,7 +119,11 @@ impl Queue {
         let Some(before) = self.jobs.get(at).filter(|job| job.number == number).cloned() else { return };
         self.unlink(&before);
         drop(before);
-        self.jobs.update(at, |job| change(Arc::make_mut(job)));
+        self.jobs.update(at, |job| {
+            let job = Arc::make_mut(job);
+            change(job);
+            job.request = job.request.filter(|_| matches!(job.state, State::Claimed { .. }));
+        });
         let after = self.jobs.get(at).expect("the job was just updated").clone();
         self.link(&after);
     }
@@ -114,6 +137,8 @@ impl Queue {
         {
             self.unlink(&job);
             self.unblock_next(&job.name);
+            self.supersede_earlier(&job);
+            self.release_inputs(&job.details().inputs);
         }
     }
 }

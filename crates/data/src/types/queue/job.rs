@@ -3,6 +3,11 @@
 use quorate_inject::{Bug, is_injected};
 use quorate_memory::footprint;
 
+use super::{ClaimRequest, Details};
+
+/// A UID is this text and the job number.
+pub(super) const UID_PREFIX: &str = "quorate:job:";
+
 /// The work of a job or of a saga step.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Task {
@@ -25,7 +30,7 @@ pub struct Job {
     pub task: Task,
     /// The text of the [`Schedule`](super::Schedule) of a recurring job. Empty for other jobs.
     pub schedule: Box<[u8]>,
-    /// The number of attempts so far. Each claim counts as one.
+    /// The number of attempts so far, including that of the current claim.
     pub tries: u32,
     /// The priority, as a head start in milliseconds: the job is ordered as if it had been due this much earlier.
     pub head_start_ms: u64,
@@ -49,6 +54,10 @@ pub struct Job {
     pub progress: Box<[u8]>,
     /// Its schedule was cancelled while a worker had claimed it. The job is not retried.
     pub is_cancelled: bool,
+    /// The request of its claim, until the worker starts the job.
+    pub request: Option<ClaimRequest>,
+    /// See [`Job::details`].
+    pub details: Option<Box<Details>>,
 }
 
 /// The state of a job.
@@ -145,7 +154,37 @@ impl Job {
             result: None,
             progress: Box::default(),
             is_cancelled: false,
+            request: None,
+            details: None,
         }
+    }
+
+    /// The UID of the job with this number. Unlike a name, it never stands for another job of the queue.
+    #[must_use]
+    pub fn uid(number: u64) -> String {
+        format!("{UID_PREFIX}{number}")
+    }
+
+    /// Whether the job has completed.
+    #[must_use]
+    pub fn is_done(&self) -> bool {
+        matches!(self.state, State::Ended { how: JobOutcome::Done, .. })
+    }
+
+    /// Whether the job can still complete, if necessary after a retry.
+    pub(super) fn may_run(&self) -> bool {
+        !self.is_finished() || self.is_dead_letter()
+    }
+
+    pub(super) fn extend_claim(&mut self, until_ms: u64) {
+        if let State::Claimed { until_ms: end, .. } = &mut self.state {
+            *end = until_ms.max(*end);
+        }
+    }
+
+    /// Whether its claim uses no attempt if it expires.
+    pub(super) fn is_unstarted(&self) -> bool {
+        self.request.is_some() && !is_injected(Bug::UnstartedClaimCounts)
     }
 
     /// The ID that clients see: the name, or the number of an unnamed job. For a saga, `/` and the [step](Self::step) follow.
@@ -238,8 +277,8 @@ impl Job {
 
 footprint!(Task: text, group; caller);
 footprint!(
-    Job: name, task, schedule, reason, saga, after, result, progress; number, tries, head_start_ms, due_ms, within_ms,
-    expires_at_ms, state, is_cancelled
+    Job: name, task, schedule, reason, saga, after, result, progress, details; number, tries, head_start_ms, due_ms, within_ms,
+    expires_at_ms, state, is_cancelled, request
 );
 footprint!(Saga: steps; at, is_compensating);
 footprint!(Step: task, compensation; within_ms);

@@ -4,10 +4,15 @@ use std::sync::Arc;
 
 use quorate_inject::{Bug, is_injected};
 
+use super::dependencies::SHOWN_BYTES_MAX;
 use super::{Job, JobIndex, JobOutcome, Queue, Schedule, State};
 
 /// The cap on the exponential backoff after a failure.
 const BACKOFF_MAX_MS: u64 = 3600 * 1000;
+
+fn next_run(job: &Job, after_ms: u64) -> Option<u64> {
+    Schedule::parse(&job.schedule)?.next(after_ms)
+}
 
 impl Queue {
     /// Whether adding `job` would exceed `MAXLEN`.
@@ -32,6 +37,11 @@ impl Queue {
             }
             self.resume(same);
             self.update_job(same, |old| {
+                let new = job.details();
+                old.change_details(|details| {
+                    details.task_name.clone_from(&new.task_name);
+                    (details.max_tries, details.backoff_ms) = (new.max_tries, new.backoff_ms);
+                });
                 old.task = job.task;
                 (old.head_start_ms, old.within_ms) = (job.head_start_ms, job.within_ms);
                 // Repeating the same schedule does not move the due time (R73).
@@ -49,7 +59,7 @@ impl Queue {
     }
 
     fn append(&mut self, mut job: Job) -> Option<&Job> {
-        self.last_number = self.last_number.checked_add(1)?;
+        self.last_number = self.next_number(&job)?;
         job.number = self.last_number;
         let may_run = !self.is_name_in_use(&job.name) || is_injected(Bug::NameRunsTwice);
         job.state = job.first_state(may_run);
@@ -59,22 +69,31 @@ impl Queue {
         self.job(self.last_number)
     }
 
-    /// Schedules a retry after `delay_ms`, or by default after the exponential backoff.
+    /// Schedules a retry after `delay_ms`, or by default after the exponential backoff. The next scheduled run replaces a later retry.
     pub(super) fn retry_later(&mut self, number: u64, now_ms: u64, delay_ms: Option<u64>, reason: &[u8]) {
         if is_injected(Bug::CompensationAbandoned) && self.job(number).is_some_and(|job| self.is_stuck(job)) {
             return self.end(number, JobOutcome::DeadLetter, now_ms, None);
         }
-        let backoff_ms = self.settings.backoff_ms;
-        self.update_job(number, |job| {
-            let doubled = backoff_ms.saturating_mul(1 << job.tries.saturating_sub(1).min(30));
-            job.state = State::Waiting;
-            job.due_ms = now_ms + delay_ms.unwrap_or(doubled.min(BACKOFF_MAX_MS));
-            job.reason = reason.into();
-        });
+        let Some(job) = self.job(number) else { return };
+        let backoff_ms = job.details().backoff_ms.unwrap_or(self.settings.backoff_ms);
+        let doubled = backoff_ms.saturating_mul(1 << job.tries.saturating_sub(1).min(30));
+        let due_ms = now_ms + delay_ms.unwrap_or(doubled.min(BACKOFF_MAX_MS));
+        let keeps_schedule =
+            self.identifies_jobs && job.task.caller.is_none() && !is_injected(Bug::BackoffSuppressesSchedule);
+        if keeps_schedule && next_run(job, now_ms).is_some_and(|next_ms| next_ms < due_ms) {
+            self.reschedule(number, now_ms, reason);
+        } else {
+            self.update_job(number, |job| {
+                (job.state, job.due_ms, job.reason) = (State::Waiting, due_ms, reason.into())
+            });
+        }
     }
 
     /// Handles the success of the current task: reschedules a plain job, keeps it for its result or removes it, and advances a saga.
     pub(super) fn complete(&mut self, number: u64, now_ms: u64, result: Option<&[u8]>) {
+        if self.job(number).is_some_and(|job| !job.details().trace.is_empty() && !job.is_compensating()) {
+            self.update_job(number, |job| job.change_details(|details| details.trace = Vec::new()));
+        }
         if let Some(result) = result {
             self.update_job(number, |job| job.result = Some(result.into()));
         }
@@ -84,7 +103,7 @@ impl Queue {
             if self.reschedule(number, now_ms, b"") {
                 return;
             }
-            return match result.is_some() && self.settings.retain_ms > 0 {
+            return match result.is_some() && (self.settings.retain_ms > 0 || self.has_readers(number)) {
                 true => self.end(number, JobOutcome::Done, now_ms, Some(b"")),
                 false => self.remove(number),
             };
@@ -106,6 +125,9 @@ impl Queue {
         let Some(job) = self.job(number) else { return };
         let Some(saga) = &job.saga else {
             let is_cancelled = job.is_cancelled;
+            if self.identifies_jobs && !job.schedule.is_empty() && job.tries > u32::from(job.is_unstarted()) {
+                self.keep_failed_run(job.clone(), now_ms, reason);
+            }
             self.reserve_name(number, now_ms);
             if is_cancelled {
                 self.remove(number);
@@ -136,6 +158,24 @@ impl Queue {
         }
     }
 
+    /// Adds a dead-letter job for a failed run of a recurring job. It has no name, because it would wait for the schedule after a retry.
+    /// It replaces that of an earlier run, so that a failing schedule does not push other dead-letter jobs beyond `KEEP`.
+    fn keep_failed_run(&mut self, mut run: Job, now_ms: u64, reason: &[u8]) {
+        if self.job(run.details().failed_run).is_some_and(Job::is_dead_letter) {
+            self.remove(run.details().failed_run);
+        }
+        if self.dead_letters.len() as u64 >= self.settings.keep {
+            return;
+        }
+        run.change_details(|details| details.failed_run = 0);
+        let reason = [b"run of ", &run.name[..run.name.len().min(SHOWN_BYTES_MAX)], b": ", reason].concat();
+        let copy = Job { tries: run.tries, details: run.details, ..Job::new(b"", run.task, run.due_ms) };
+        if let Some(number) = self.append(copy).map(|job| job.number) {
+            self.end(number, JobOutcome::DeadLetter, now_ms, Some(&reason));
+            self.update_job(run.number, |job| job.change_details(|details| details.failed_run = number));
+        }
+    }
+
     /// Moves a saga to step `at`, or to the compensation of that step.
     fn go_to_step(&mut self, number: u64, at: usize, is_compensating: bool, due_ms: u64) {
         self.update_job(number, |job| {
@@ -155,8 +195,7 @@ impl Queue {
     fn reschedule(&mut self, number: u64, now_ms: u64, reason: &[u8]) -> bool {
         let Some(job) = self.job(number) else { return false };
         let last_ms = if is_injected(Bug::ScheduleCatchesUp) { job.due_ms } else { now_ms };
-        let next = Schedule::parse(&job.schedule).and_then(|schedule| schedule.next(last_ms));
-        let Some(due_ms) = next else { return false };
+        let Some(due_ms) = next_run(job, last_ms) else { return false };
         let waits = self.reserves_names && job.state == State::Blocked || self.reserved.has_name(&job.name);
         let state = if waits { State::Blocked } else { State::Waiting };
         self.update_job(number, |job| {
@@ -177,7 +216,11 @@ impl Queue {
         });
         self.unblock_next(&name);
         match how {
-            JobOutcome::Done => self.release_dependents(number, now_ms),
+            JobOutcome::Done => {
+                self.release_dependents(number, now_ms);
+                let inputs = self.job(number).map(|job| job.details().inputs.clone());
+                self.release_inputs(&inputs.unwrap_or_default());
+            }
             JobOutcome::DeadLetter | JobOutcome::Compensated => self.fail_dependents(number),
         }
         self.prune_finished();
@@ -189,7 +232,7 @@ impl Queue {
         let extra =
             |ended: &JobIndex| ended.range(0..ended.len().saturating_sub(keep)).map(|(_, n)| *n).collect();
         let extra: [Vec<u64>; 3] = [&self.dead_letters, &self.finished_sagas, &self.results].map(extra);
-        extra.into_iter().flatten().for_each(|number| self.remove(number));
+        extra.into_iter().flatten().for_each(|number| self.end_retention(number));
     }
 
     /// Requeues a dead-letter job and resets its attempts. Returns false for any other job.
@@ -198,11 +241,23 @@ impl Queue {
         let (is_behind, after) = (self.is_name_in_use(&job.name), self.open_dependencies(job));
         self.update_job(number, |job| {
             job.after = after;
+            job.change_details(|details| details.is_superseded = false);
             job.state = job.first_state(!is_behind);
             (job.tries, job.due_ms) = (0, now_ms);
             job.expires_at_ms = job.deadline_from(now_ms);
         });
         true
+    }
+
+    /// Like [`Self::cancel`], but also removes a claimed plain job. Its name stays reserved for its worker.
+    pub fn abort(&mut self, number: u64, now_ms: u64) -> bool {
+        let is_claimed = self
+            .job(number)
+            .is_some_and(|job| job.saga.is_none() && matches!(job.state, State::Claimed { .. }));
+        if is_claimed {
+            self.discard(number, now_ms);
+        }
+        is_claimed || self.cancel(number, now_ms)
     }
 
     /// Cancels a job: removes a plain job, ends the schedule of a claimed recurring job, or starts the compensation of a saga. Returns false

@@ -36,19 +36,31 @@ impl Queue {
             merged.push((renumber(number), [&job.name, &old.unwrap_or(job).name]));
             if new.is_some() {
                 let after = job.after.iter().copied().map(renumber).collect();
-                self.insert_merged(Job { number: renumber(number), after, ..job.clone() });
+                let mut job = Job { number: renumber(number), after, ..job.clone() };
+                job.change_details(|details| {
+                    details
+                        .inputs
+                        .iter_mut()
+                        .chain([&mut details.failed_run])
+                        .for_each(|other| *other = renumber(*other))
+                });
+                self.insert_merged(job);
             }
         }
         // These change other jobs, so they follow all comparisons.
         for (number, names) in merged {
             match self.job(number).map(|job| job.state) {
-                None | Some(State::Ended { how: JobOutcome::Done, .. }) => {
-                    self.release_dependents(number, now_ms)
-                }
+                // It may have been cancelled.
+                None => self.release_waiting(number, now_ms),
+                Some(State::Ended { how: JobOutcome::Done, .. }) => self.release_dependents(number, now_ms),
                 Some(State::Ended { .. }) => self.fail_dependents(number),
                 Some(_) => {}
             }
             names.into_iter().for_each(|name| self.unblock_next(name));
+        }
+        if self.retained > 0 {
+            let retained = self.jobs_from(0).filter(|job| job.details().is_retained);
+            self.release_inputs(&Vec::from_iter(retained.map(|job| job.number)));
         }
         self.checked_until_ms = 0;
         self.prune_finished();
@@ -60,15 +72,24 @@ impl Queue {
         let Some(own) = self.job(old.number).filter(|own| own.state != State::Running).cloned() else {
             return false;
         };
-        let has_definition =
-            |job: &Job| (&job.name, &job.task, &job.schedule) == (&old.name, &old.task, &old.schedule);
+        let has_definition = |job: &Job| job.name == old.name && job.has_definition_of(old);
         let is_redefined = !old.schedule.is_empty()
             && own.state == State::Waiting
             && has_definition(&own)
             && !new.is_some_and(has_definition);
+        // The replay has repeated the job's transaction under this same condition, so the job must not run again.
+        let is_same_attempt = old.saga.is_none()
+            && old.schedule.is_empty()
+            && old.task.caller.is_none()
+            && !old.is_finished()
+            && new.is_none_or(Job::is_done)
+            && has_definition(&own)
+            && !own.is_done()
+            && own.tries == old.tries
+            && (old.request.is_none() || own.due_ms == old.due_ms);
         let mut portable = own.clone();
         detach(&mut portable);
-        if portable != *old && !is_redefined {
+        if portable != *old && !is_redefined && !is_same_attempt {
             return false;
         }
         self.unlink(&own);
@@ -93,7 +114,7 @@ impl Queue {
         let is_behind = self.reserved.has_name(&job.name)
             || self.in_line(&job.name).any(|other| other.state != State::Blocked);
         if is_behind && matches!(job.state, State::Waiting | State::Claimed { .. }) {
-            (job.state, job.is_cancelled) = (State::Blocked, false);
+            (job.state, job.is_cancelled, job.request) = (State::Blocked, false, None);
         }
         self.link(&job);
         let at = self.jobs.position(|other| other.number < job.number);

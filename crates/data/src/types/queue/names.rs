@@ -2,7 +2,19 @@
 
 use quorate_inject::{Bug, is_injected};
 
+use super::job::UID_PREFIX;
 use super::{Job, Queue, State};
+use crate::level::Behaviour;
+use crate::number::parse_i64;
+
+/// Parses a job number as a queue writes it.
+fn parse_number(text: &[u8]) -> Option<u64> {
+    u64::try_from(parse_i64(text)?).ok()
+}
+
+fn parse_uid(text: &[u8]) -> Option<u64> {
+    parse_number(text.strip_prefix(UID_PREFIX.as_bytes())?)
+}
 
 impl Queue {
     /// The finished or the unfinished jobs with a name.
@@ -38,6 +50,56 @@ impl Queue {
             Some(job) => vec![job.number],
             None => self.last_finished(id).into_iter().collect(),
         }
+    }
+
+    /// Like [`Self::resolve_id`]. From cluster version 8 on, it also takes a UID, and `007` is only a name.
+    #[must_use]
+    pub fn find(&self, id: &[u8], level: &Behaviour) -> Vec<u64> {
+        if !level.identifies_jobs || parse_number(id).is_some() {
+            return self.resolve_id(id);
+        }
+        let mut numbers = Vec::from_iter(self.of_name(id, false).map(|job| job.number));
+        if numbers.is_empty() {
+            numbers.extend(self.last_finished(id).or_else(|| Some(self.job(parse_uid(id)?)?.number)));
+        }
+        numbers
+    }
+
+    /// The jobs whose state an ID reports. A name does not fall back to an earlier job when its last job has left the queue.
+    pub fn current(&self, id: &[u8], level: &Behaviour) -> impl Iterator<Item = &Job> {
+        let jobs = self.find(id, level).into_iter().filter_map(|number| self.job(number));
+        jobs.filter(move |job| {
+            !job.details().is_superseded || *job.name != *id || is_injected(Bug::EarlierJobAnswers)
+        })
+    }
+
+    /// Called for a job that has left the queue.
+    pub(super) fn supersede_earlier(&mut self, removed: &Job) {
+        if self.identifies_jobs
+            && !removed.name.is_empty()
+            && let Some(earlier) = self.last_finished(&removed.name).filter(|number| *number < removed.number)
+        {
+            self.update_job(earlier, |job| job.change_details(|details| details.is_superseded = true));
+        }
+    }
+
+    /// Whether a name is a UID, or the generated ID of a job in the queue.
+    #[must_use]
+    pub fn is_generated_id(queue: Option<&Self>, name: &[u8]) -> bool {
+        parse_uid(name).is_some()
+            || parse_number(name).and_then(|number| queue?.job(number)).is_some_and(|job| job.name.is_empty())
+    }
+
+    /// The number of a new job. An unnamed job skips the numbers that are names of other jobs.
+    pub(super) fn next_number(&self, job: &Job) -> Option<u64> {
+        let is_name = |number: u64| {
+            self.names.iter().any(|names| !names.is_empty())
+                && [false, true]
+                    .iter()
+                    .any(|over| self.of_name(number.to_string().as_bytes(), *over).next().is_some())
+        };
+        let skips = self.identifies_jobs && job.name.is_empty();
+        (self.last_number.checked_add(1)?..=u64::MAX).find(|number| !skips || !is_name(*number))
     }
 
     pub(super) fn unblock_next(&mut self, name: &[u8]) {

@@ -1,10 +1,12 @@
 //! The results and the progress that workers report.
 //!
 //! A job that completes with a result stays in its queue as a finished job, until it is older than `RETAIN` or is beyond the `KEEP` limit.
+//! It stays longer while a job that depends on it may still run.
 
 use quorate_inject::{Bug, is_injected};
 
-use super::{BATCH_SIZE, Queue, QueueTime};
+use super::index::numbers_at;
+use super::{BATCH_SIZE, Job, Queue, QueueTime};
 
 /// The size limit of a progress report.
 pub const PROGRESS_BYTES_MAX: usize = 4096;
@@ -29,7 +31,33 @@ impl Queue {
     /// The number of completed jobs that are kept for their results.
     #[must_use]
     pub fn result_count(&self) -> usize {
-        self.results.len()
+        self.results.len() + self.retained
+    }
+
+    /// Whether a job that may still run depends on this one.
+    pub(super) fn has_readers(&self, number: u64) -> bool {
+        numbers_at(&self.readers, number).next().is_some() && !is_injected(Bug::NeededResultIsDropped)
+    }
+
+    /// Removes a finished job whose retention has ended, unless another job needs its result.
+    pub(super) fn end_retention(&mut self, number: u64) {
+        if self.has_readers(number) && self.job(number).is_some_and(Job::is_done) {
+            // Without inputs, its removal cannot recurse through a chain of results.
+            self.update_job(number, |job| {
+                job.change_details(|details| (details.is_retained, details.inputs) = (true, Vec::new()))
+            });
+        } else {
+            self.remove(number);
+        }
+    }
+
+    /// Removes those of these results that were kept only for a job that no longer needs them.
+    pub(super) fn release_inputs(&mut self, inputs: &[u64]) {
+        for input in inputs {
+            if self.job(*input).is_some_and(|job| job.details().is_retained) && !self.has_readers(*input) {
+                self.remove(*input);
+            }
+        }
     }
 
     /// The time at which the oldest result expires, and the number of its job.
@@ -44,7 +72,7 @@ impl Queue {
         for _ in 0..BATCH_SIZE {
             let expired = self.next_result_expiry().filter(|(end_ms, _)| *end_ms <= now.ms);
             let Some((_, number)) = expired else { break };
-            self.remove(number);
+            self.end_retention(number);
         }
     }
 }

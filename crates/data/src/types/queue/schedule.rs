@@ -4,6 +4,7 @@
 use quorate_inject::{Bug, is_injected};
 
 use super::time_zone::TimeZone;
+use crate::level::Behaviour;
 
 const MINUTE_MS: u64 = 60_000;
 const EVERY_MAX_MS: u64 = 366 * 24 * 60 * MINUTE_MS;
@@ -27,36 +28,91 @@ pub enum Schedule {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cron {
     fields: [u64; 5],
+    /// The bitmap of the seconds.
+    seconds: u64,
     /// Both day fields are restricted. As in cron, a day then has to match only one of them.
     either_day: bool,
     /// `None` for UTC.
     zone: Option<TimeZone>,
 }
 
-const RANGES: [(u64, u64); 5] = [(0, 59), (0, 23), (1, 31), (1, 12), (0, 7)];
+/// The bit for `L` in the days of the month.
+const LAST_DAY: u64 = 32;
+/// The days of the week have a byte for every week, then one for each of `#1` to `#5`, and this one for `L`.
+const LAST_WEEK: u64 = 6;
+
+/// The lowest and the highest value of a field.
+type Range = (u64, u64);
+
+const DAYS_OF_MONTH: Range = (1, 31);
+const MONTHS_OF_YEAR: Range = (1, 12);
+const DAYS_OF_WEEK: Range = (0, 7);
+const RANGES: [Range; 5] = [(0, 59), (0, 23), DAYS_OF_MONTH, MONTHS_OF_YEAR, DAYS_OF_WEEK];
 const MONTHS: &str = "janfebmaraprmayjunjulaugsepoctnovdec";
 const DAYS: &str = "sunmontuewedthufrisat";
+const SHORTHANDS: [(&str, &str); 7] = [
+    ("@hourly", "0 * * * *"),
+    ("@daily", "0 0 * * *"),
+    ("@midnight", "0 0 * * *"),
+    ("@weekly", "0 0 * * 0"),
+    ("@monthly", "0 0 1 * *"),
+    ("@yearly", "0 0 1 1 *"),
+    ("@annually", "0 0 1 1 *"),
+];
+
+/// The forms of a cron expression. An expression that is valid in both has the same meaning in both.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Syntax {
+    /// Up to cluster version 7: five fields, each of which takes the names of both days and months.
+    Basic,
+    /// Also seconds, shorthands, ranges that wrap around, `?`, `L` and `#`.
+    Extended,
+}
 
 impl Schedule {
-    /// Parses an interval in milliseconds, or the five cron fields: minute, hour, day of the month, month, day of the week. A time zone
-    /// may follow as a sixth field. `None` if the text is invalid or the schedule never fires.
+    /// Parses a stored schedule: an interval in milliseconds, or a cron expression, which a time zone may follow. `None` if the text is
+    /// invalid or the schedule never fires.
     #[must_use]
     pub fn parse(text: &[u8]) -> Option<Self> {
+        Self::parse_basic(text).or_else(|| Self::parse_as(text, Syntax::Extended))
+    }
+
+    /// Parses a schedule that a client sends at this cluster version.
+    #[must_use]
+    pub fn parse_new(text: &[u8], level: &Behaviour) -> Option<Self> {
+        Self::parse_as(text, if level.identifies_jobs { Syntax::Extended } else { Syntax::Basic })
+    }
+
+    pub(super) fn parse_basic(text: &[u8]) -> Option<Self> {
+        Self::parse_as(text, Syntax::Basic)
+    }
+
+    fn parse_as(text: &[u8], syntax: Syntax) -> Option<Self> {
         let text = std::str::from_utf8(text).ok()?;
         if let Ok(ms) = text.parse::<u64>() {
             return (1..=EVERY_MAX_MS).contains(&ms).then_some(Self::Every(ms));
         }
         let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
-        let zone = if words.len() == 6 { Some(TimeZone::parse(words.pop()?)?) } else { None };
+        let first = *words.first()?;
+        let shorthand = SHORTHANDS
+            .iter()
+            .find(|(name, _)| syntax == Syntax::Extended && name.eq_ignore_ascii_case(first));
+        if let Some((_, fields)) = shorthand {
+            words.splice(..1, fields.split(' '));
+        }
+        let zone = words.last().filter(|_| words.len() > 5).and_then(|word| TimeZone::parse(word));
+        words.truncate(words.len() - usize::from(zone.is_some()));
+        let has_seconds = syntax == Syntax::Extended && words.len() == 6 && shorthand.is_none();
+        let seconds = if has_seconds { bits(words.remove(0), RANGES[0], syntax)? } else { 1 };
         let words: [&str; 5] = words.try_into().ok()?;
         let mut fields = [0; 5];
         for (field, (word, range)) in fields.iter_mut().zip(words.iter().zip(RANGES)) {
-            *field = bits(word, range)?;
+            *field = bits(word, range, syntax)?;
         }
         // Sunday is both 0 and 7.
         fields[4] |= fields[4] >> 7 & 1;
-        let either_day = !words[2].starts_with('*') && !words[4].starts_with('*');
-        let schedule = Self::Cron(Cron { fields, either_day, zone });
+        let either_day = !words[2].starts_with(['*', '?']) && !words[4].starts_with(['*', '?']);
+        let schedule = Self::Cron(Cron { fields, seconds, either_day, zone });
         schedule.next(0).map(|_| schedule)
     }
 
@@ -72,39 +128,68 @@ impl Schedule {
         match self {
             Self::Every(ms) => Some((after_ms / ms + 1) * ms),
             Self::Cron(cron) => {
-                let from = after_ms / MINUTE_MS + 1;
+                let now = after_ms / MINUTE_MS;
+                let later_seconds = cron.seconds & (u64::MAX << (after_ms % MINUTE_MS / 1000 + 1));
+                let from = now + u64::from(later_seconds == 0);
                 let minute =
-                    cron.zone.as_ref().map_or_else(|| cron.next(from), |zone| cron.next_in(zone, from));
-                minute.map(|minute| minute * MINUTE_MS)
+                    cron.zone.as_ref().map_or_else(|| cron.next(from), |zone| cron.next_in(zone, from))?;
+                let seconds = if minute == now { later_seconds } else { cron.seconds };
+                Some(minute * MINUTE_MS + u64::from(seconds.trailing_zeros()) * 1000)
             }
         }
     }
 }
 
-fn number(word: &str) -> Option<u64> {
+fn number(word: &str, range: Range, syntax: Syntax) -> Option<u64> {
     let name = word.to_ascii_lowercase();
-    let place =
-        |names: &str| names.find(&name).filter(|at| name.len() == 3 && at % 3 == 0).map(|at| at as u64 / 3);
-    word.parse().ok().or_else(|| place(DAYS)).or_else(|| place(MONTHS).map(|month| month + 1))
+    let place = |names: &str, own: Range| {
+        let is_allowed = name.len() == 3 && (range == own || syntax == Syntax::Basic);
+        names.find(&name).filter(|at| is_allowed && at % 3 == 0).map(|at| own.0 + at as u64 / 3)
+    };
+    let number =
+        word.parse().ok().or_else(|| place(DAYS, DAYS_OF_WEEK)).or_else(|| place(MONTHS, MONTHS_OF_YEAR));
+    number.filter(|number| (range.0..=range.1).contains(number))
 }
 
-fn bits(word: &str, (low, high): (u64, u64)) -> Option<u64> {
-    let mut bits = 0;
+/// The bit for a day that is counted within its month: `L`, `5L` or `fri#2`.
+fn relative_day(part: &str, range: Range) -> Option<u64> {
+    let (day, week) = match (range, part.split_once('#')) {
+        (DAYS_OF_MONTH, _) => return part.eq_ignore_ascii_case("L").then_some(LAST_DAY),
+        (DAYS_OF_WEEK, Some((day, week))) => (day, number(week, (1, 5), Syntax::Extended)?),
+        (DAYS_OF_WEEK, None) => (part.strip_suffix(['L', 'l'])?, LAST_WEEK),
+        _ => return None,
+    };
+    Some(8 * week + number(day, range, Syntax::Extended)? % 7)
+}
+
+fn bits(word: &str, field @ (low, high): Range, syntax: Syntax) -> Option<u64> {
+    let (mut bits, is_extended, number) = (0, syntax == Syntax::Extended, |word| number(word, field, syntax));
     for part in word.split(',') {
+        if let Some(bit) = relative_day(part, field).filter(|_| is_extended) {
+            bits |= 1 << bit;
+            continue;
+        }
         let (range, step) = match part.split_once('/') {
             Some((range, step)) => (range, step.parse::<usize>().ok().filter(|step| *step > 0)?),
             None => (part, 1),
         };
         let (first, last) = match range.split_once('-') {
-            _ if range == "*" => (low, high),
+            _ if range == "*" => field,
+            _ if word == "?" && is_extended && matches!(field, DAYS_OF_MONTH | DAYS_OF_WEEK) => field,
             Some((first, last)) => (number(first)?, number(last)?),
             None if part.contains('/') => (number(range)?, high),
             None => (number(range)?, number(range)?),
         };
-        if first < low || last > high || first > last {
-            return None;
-        }
-        (first..=last).step_by(step).for_each(|n| bits |= 1 << n);
+        // Sunday must not count twice.
+        let period = match field {
+            _ if first <= last => 0,
+            DAYS_OF_WEEK if is_extended => 7,
+            MONTHS_OF_YEAR if is_extended => high + 1 - low,
+            _ => return None,
+        };
+        (first..=last + period)
+            .step_by(step)
+            .for_each(|n| bits |= 1 << if n > high { n - period } else { n });
     }
     Some(bits)
 }
@@ -161,7 +246,10 @@ impl Cron {
     fn has_day(&self, day: u64) -> bool {
         let (month, of_month) = month_and_day(day);
         // 1 January 1970 was a Thursday.
-        let [of_month, of_week] = [self.has(2, of_month), self.has(4, (day + 4) % 7)];
+        let (weekday, ends_within) = ((day + 4) % 7, |days| month_and_day(day + days).0 != month);
+        let in_week = |week: u64| self.has(4, 8 * week + weekday);
+        let of_week = in_week(0) || in_week(of_month.div_ceil(7)) || in_week(LAST_WEEK) && ends_within(7);
+        let of_month = self.has(2, of_month) || self.has(2, LAST_DAY) && ends_within(1);
         self.has(3, month) && if self.either_day { of_month || of_week } else { of_month && of_week }
     }
 }
@@ -216,6 +304,40 @@ mod tests {
             Some(4_233_686_400_000),
             "29 February 2100 does not exist"
         );
+    }
+
+    #[test]
+    fn extended_forms_need_version_8() {
+        const DAY: u64 = 86_400;
+        const MIDNIGHT: u64 = (13 * 60 + 30) * 60;
+        for (text, seconds) in [
+            ("*/15 * * * * *", 15),
+            ("0 * * * * *", 60),
+            ("7 31 11 * * * Europe/Berlin", 67),
+            ("@hourly", 1800),
+            ("@DAILY", MIDNIGHT),
+            ("@daily Europe/Berlin", MIDNIGHT - 3600),
+            ("0 0 * * mon-sun", MIDNIGHT),
+            ("0 0 * * fri-tue/3", MIDNIGHT + 2 * DAY),
+            ("0 0 ? * sun", MIDNIGHT + DAY),
+            ("0 0 1 nov-feb ?", MIDNIGHT + 13 * DAY),
+            ("0 0 L * *", MIDNIGHT + 12 * DAY),
+            ("0 0 * * 6L", MIDNIGHT + 7 * DAY),
+            ("0 0 * * mon#1", MIDNIGHT + 16 * DAY),
+        ] {
+            assert_eq!(
+                Schedule::parse(text.as_bytes()).unwrap().next(NOW),
+                Some(NOW + seconds * 1000),
+                "{text}"
+            );
+            assert_eq!(Schedule::parse_basic(text.as_bytes()), None, "{text}");
+        }
+        assert!(Schedule::parse(b"0 0 * mon *").is_some(), "a stored schedule continues");
+        for text in
+            ["0 0 * mon *", "@daily *", "@reboot", "60 * * * * *", "? * * * *", "* * * * 1#6", "* * * * L"]
+        {
+            assert_eq!(Schedule::parse_as(text.as_bytes(), Syntax::Extended), None, "{text}");
+        }
     }
 
     #[test]

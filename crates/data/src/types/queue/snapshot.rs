@@ -1,11 +1,13 @@
 //! Snapshot serialization of a job queue. The fields are a header with the settings, each job in order of number, and each reserved name.
 //!
-//! What cluster version 7 adds to the header and to a job is written only if it is in use, so earlier versions keep their bytes.
+//! What cluster versions 7 and 8 add to the header and to a job is written only if it is in use, so earlier versions keep their bytes.
 
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use super::{Job, JobOutcome, Queue, Rate, Reservation, Saga, Settings, State, Step, Task};
+use super::{
+    ClaimRequest, Details, Job, JobOutcome, Queue, Rate, Reservation, Saga, Settings, State, Step, Task,
+};
 use crate::collection::{Builder, Collection, Fields};
 use crate::value::Value;
 use crate::varint::{DecodeError, put_bytes, put_varint, take_bytes, take_varint};
@@ -70,15 +72,23 @@ impl Settings {
 }
 
 fn has_extension(job: &Job) -> bool {
-    !job.after.is_empty() || job.result.is_some() || !job.progress.is_empty() || job.is_cancelled
+    !job.after.is_empty()
+        || job.result.is_some()
+        || !job.progress.is_empty()
+        || job.is_cancelled
+        || job.request.is_some()
+        || job.details.is_some()
 }
 
 fn put_extension(out: &mut Vec<u8>, job: &Job) {
-    put_varint(out, u64::from(job.is_cancelled) | (u64::from(job.result.is_some()) << 1));
+    let flags = [job.is_cancelled, job.result.is_some(), job.request.is_some(), job.details.is_some()];
+    put_varint(out, flags.iter().enumerate().map(|(bit, is_set)| u64::from(*is_set) << bit).sum());
     job.result.iter().for_each(|result| put_bytes(out, result));
     put_bytes(out, &job.progress);
     put_varint(out, job.after.len() as u64);
     job.after.iter().for_each(|number| put_varint(out, *number));
+    job.request.iter().for_each(|request| put_varint(out, request.0.get()));
+    job.details.iter().for_each(|details| details.put(out));
 }
 
 fn take_extension(bytes: &mut &[u8], job: &mut Job) -> Result<(), DecodeError> {
@@ -87,7 +97,13 @@ fn take_extension(bytes: &mut &[u8], job: &mut Job) -> Result<(), DecodeError> {
     job.result = if flags & 2 != 0 { Some(take_text(bytes)?) } else { None };
     job.progress = take_text(bytes)?;
     job.after = (0..take_varint(bytes)?).map(|_| take_varint(bytes)).collect::<Result<_, _>>()?;
-    if flags < 4 && job.after.is_sorted_by(|a, b| a < b) { Ok(()) } else { Err(DecodeError) }
+    if flags & 4 != 0 {
+        job.request = Some(ClaimRequest(take_varint(bytes)?.try_into().map_err(|_| DecodeError)?));
+    }
+    if flags & 8 != 0 {
+        job.details = Some(Box::new(Details::take(bytes)?));
+    }
+    if flags < 16 && job.after.is_sorted_by(|a, b| a < b) { Ok(()) } else { Err(DecodeError) }
 }
 
 fn put_task(out: &mut Vec<u8>, task: &Task) {
@@ -310,7 +326,7 @@ mod tests {
         }
         let mut token = 0;
         let now = QueueTime { ms: 150, grace_ms: 0 };
-        let claimed = queue.claim(None, now, 10, 60, || {
+        let claimed = queue.claim(None, now, 10, 60, None, || {
             token += 1;
             token
         });
@@ -318,7 +334,7 @@ mod tests {
         queue.acknowledge(1, 150);
         queue.release_claim(2, ReleaseMode::Failed, 150, None, b"x");
         queue.release_claim(3, ReleaseMode::Fatal, 150, None, b"y");
-        queue.push(Job::new(&claimed[5].id(), Task::default(), 150), false);
+        queue.push(Job::new(&claimed[5].job.id(), Task::default(), 150), false);
         let mut parts = Box::new(QueueBuilder::default());
         let fields: Vec<_> = queue.fields_from(0).map(Cow::into_owned).collect();
         assert_eq!(fields.len(), queue.field_count());
@@ -332,7 +348,10 @@ mod tests {
         );
         for _ in 0..100 {
             token += 1;
-            assert_eq!(again.claim(None, later, 10, 1, || token), queue.claim(None, later, 10, 1, || token));
+            assert_eq!(
+                again.claim(None, later, 10, 1, None, || token),
+                queue.claim(None, later, 10, 1, None, || token)
+            );
         }
         let mut broken = Box::new(QueueBuilder::default());
         assert!(!broken.push(&fields[1]) || !broken.push(&fields[0]));

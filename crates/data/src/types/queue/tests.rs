@@ -10,11 +10,11 @@ fn job(name: &str, text: &str, due_ms: u64) -> Job {
 
 fn take(queue: &mut Queue, ms: u64, count: usize) -> Vec<(u64, String, u32)> {
     let mut token = ms * 1000;
-    let claimed = queue.claim(None, now(ms), 100, count, || {
+    let claimed = queue.claim(None, now(ms), 100, count, None, || {
         token += 1;
         token
     });
-    let summary = |job: Job| {
+    let summary = |super::Claim { job, .. }| {
         let State::Claimed { token, .. } = job.state else { unreachable!("the job was just claimed") };
         (token, String::from_utf8(job.id()).unwrap(), job.tries)
     };
@@ -95,8 +95,8 @@ fn claims_survive_the_grace_period_after_an_outage() {
     let (token, ..) = take(&mut queue, 0, 1)[0].clone();
     let grace = |ms| QueueTime { ms, grace_ms: 1500 };
     assert_eq!((queue.available(None, grace(1000)), queue.next_event(grace(1000))), (0, Some(1500)));
-    assert!(queue.claim(None, grace(1499), 100, 1, || 7).is_empty() && queue.is_valid_token(token));
-    assert_eq!(queue.claim(None, grace(1500), 100, 1, || 7).len(), 1);
+    assert!(queue.claim(None, grace(1499), 100, 1, None, || 7).is_empty() && queue.is_valid_token(token));
+    assert_eq!(queue.claim(None, grace(1500), 100, 1, None, || 7).len(), 1);
     assert!(!queue.is_valid_token(token));
 }
 
@@ -111,8 +111,12 @@ fn claims_respect_the_group_limit() {
     }
     assert_eq!(ids(take(&mut queue, 10, 9)), ["0", "2", "3"], "the queue-wide limit is 3");
     assert_eq!((queue.available(None, now(10)), queue.available(Some(b"a"), now(10))), (0, 0));
-    let a = queue.claim(Some(b"a"), now(110), 100, 9, || 7);
-    assert_eq!(a.iter().map(Job::id).collect::<Vec<_>>(), [b"0"], "the visibility timeout has expired");
+    let a = queue.claim(Some(b"a"), now(110), 100, 9, None, || 7);
+    assert_eq!(
+        a.iter().map(|claim| claim.job.id()).collect::<Vec<_>>(),
+        [b"0"],
+        "the visibility timeout has expired"
+    );
     assert!(queue.acknowledge(7, 110));
     assert_eq!(queue.available(Some(b"a"), now(110)), 1);
     queue.set_settings(Settings { is_paused: true, ..queue.settings() });
@@ -186,7 +190,7 @@ fn a_saga_completes_or_is_compensated() {
 fn a_compensation_waits_for_the_visibility_timeout() {
     let mut queue = Queue::default();
     queue.push(saga(&[("cook", Some("bin"))]), false);
-    queue.claim(None, now(900), 500, 1, || 7);
+    queue.claim(None, now(900), 500, 1, None, || 7);
     assert_eq!(queue.next_timer(now(900)), Some(1000));
     queue.advance_to(now(1000));
     assert!(!queue.is_valid_token(7) && take(&mut queue, 1399, 1).is_empty());

@@ -162,7 +162,8 @@ fn admit_special(
         Nested::Once => admit_once_inner(caller, route, args),
         Nested::Job | Nested::Saga => {
             let depth = if let Route::NewJob(depth) = route { depth + 1 } else { 1 };
-            nested::calls(command, args).try_for_each(|text| admit_new_job(caller, depth, text))
+            nested::calls(command, args, caller.level())
+                .try_for_each(|text| admit_new_job(caller, depth, text))
         }
         _ if command.has(Props::DEBUG) && !caller.may_debug(route) => Err(DEBUG_NOT_ALLOWED.into()),
         _ if matches!(route, Route::NewJob(_)) && secrets::has_password(command, args) => {

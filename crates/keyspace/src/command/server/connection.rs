@@ -21,6 +21,12 @@ pub(crate) fn echo(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), Comma
     Ok(())
 }
 
+/// `ATOMIC`: its transaction has already handled it.
+pub(crate) fn atomic(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    reply.ok();
+    Ok(())
+}
+
 /// `TIME`: in a transaction or a script, the log time, which is the same on every replica.
 pub(crate) fn time(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     let ms = ctx.now_ms();

@@ -401,7 +401,7 @@ pub(crate) fn docs(command: &Command, level: &Behaviour, reply: &mut Reply<'_>) 
     }
     if !command.arguments.is_empty() {
         reply.bulk(b"arguments");
-        arguments(command.arguments, reply);
+        arguments(command.arguments, level, reply);
     }
     if !subcommands.is_empty() {
         reply.bulk(b"subcommands");
@@ -412,8 +412,9 @@ pub(crate) fn docs(command: &Command, level: &Behaviour, reply: &mut Reply<'_>) 
     }
 }
 
-fn arguments(list: &[Argument], reply: &mut Reply<'_>) {
-    reply.array(list.len());
+fn arguments(list: &[Argument], level: &Behaviour, reply: &mut Reply<'_>) {
+    let list = list.iter().filter(|argument| argument.level <= level.level);
+    reply.array(list.clone().count());
     for argument in list {
         let is_group = !argument.arguments.is_empty();
         let has_flags = !argument.flags.is_empty();
@@ -449,7 +450,7 @@ fn arguments(list: &[Argument], reply: &mut Reply<'_>) {
         }
         if is_group {
             reply.bulk(b"arguments");
-            arguments(argument.arguments, reply);
+            arguments(argument.arguments, level, reply);
         }
     }
 }

@@ -17,6 +17,8 @@ pub struct Argument {
     pub flags: ArgumentFlags,
     /// The nested arguments of a `block` or a `oneof`.
     pub arguments: &'static [Argument],
+    /// The cluster version that has added it to its command, or 0.
+    pub level: u16,
 }
 
 /// A command group, as in `COMMAND DOCS`.

@@ -97,6 +97,9 @@ bitflags! {
         const NAMES_NODES = 1 << 43;
         /// For the proxy: it binds the connection to its node.
         const PINS = 1 << 44;
+
+        /// Its transaction has no effect if a command fails.
+        const ROLLS_BACK = 1 << 45;
     }
 }
 

@@ -43,6 +43,10 @@ pub(super) static COMMANDS: &[Command] = &[
                 ],
             )
             .optional(),
+            arg("task", "string").after("TASK").optional().level(8),
+            arg("tries", "integer").after("TRIES").optional().level(8),
+            arg("backoff", "integer").after("BACKOFF").optional().level(8),
+            token("withuid", "WITHUID").optional().level(8),
         ])
         .note(OWN_QUEUES),
     write(QUEUE, "qsaga", -5, flags!(WRITE DENYOOM FAST), ADD_SAGA, job_queues::qsaga)
@@ -91,6 +95,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("group", "string").after("GROUP").optional(),
             arg("count", "integer").after("COUNT").optional(),
             arg("patience", "integer").after("BLOCK").optional(),
+            arg("request", "string").after("REQUEST").optional().level(8),
         ])
         .note(OWN_QUEUES),
     write(QUEUE, "qack", 3, flags!(WRITE FAST), FINISH, job_queues::qack)
@@ -155,6 +160,7 @@ pub(super) static COMMANDS: &[Command] = &[
                     token("resume", "RESUME"),
                     token("retry", "RETRY"),
                     token("cancel", "CANCEL"),
+                    token("abort", "ABORT").level(8),
                 ],
             ),
             key("key", 0),
@@ -208,5 +214,27 @@ pub(super) static COMMANDS: &[Command] = &[
             )
             .optional(),
         ])
+        .note(OWN_QUEUES),
+    write(QUEUE, "qstart", -3, flags!(WRITE), Effects::VALUE, job_queues::qstart)
+        .level(8)
+        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+        .since("9.0.0")
+        .complexity("O(M log(N)) for M of the N jobs in the queue.")
+        .summary("Counts the attempts of claimed jobs, and extends their claims.")
+        .arguments(&[
+            key("key", 0),
+            arg("milliseconds", "integer"),
+            arg("token", "integer").optional().multiple(),
+        ])
+        .note(OWN_QUEUES),
+    read(QUEUE, "qwait", -4, flags!(READONLY BLOCKING), job_queues::qwait)
+        .or_block(Effects::VALUE, job_queues::qwait_or_block)
+        .level(8)
+        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+        .props(props!(KEEPS_DATA))
+        .since("9.0.0")
+        .complexity("O(M log(N)) for M of the N jobs in the queue.")
+        .summary("Waits until one of the jobs is finished.")
+        .arguments(&[key("key", 0), arg("timeout", "integer"), arg("id", "string").multiple()])
         .note(OWN_QUEUES),
 ];

@@ -108,6 +108,7 @@ pub(super) static COMMANDS: &[Command] = &[
                 .optional(),
             arg("pause", "integer").after("DELAY").optional(),
             arg("reason", "string").after("REASON").optional(),
+            arg("trace", "string").after("TRACE").optional().level(8),
         ])
         .note(OWN_LOCKS),
     write(GENERIC, "copy", -3, flags!(WRITE DENYOOM), COPY, keys::copy)

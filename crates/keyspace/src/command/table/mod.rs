@@ -106,7 +106,15 @@ const fn range(first: usize, last: i32, step: usize, flags: KeyFlags) -> KeySpec
 
 /// An argument of a simple type.
 const fn arg(name: &'static str, kind: &'static str) -> Argument {
-    Argument { name, kind, token: "", key_spec: None, flags: ArgumentFlags::empty(), arguments: &[] }
+    Argument {
+        name,
+        kind,
+        token: "",
+        key_spec: None,
+        flags: ArgumentFlags::empty(),
+        arguments: &[],
+        level: 0,
+    }
 }
 
 /// A key argument, and the index of the key specification that finds it.
@@ -132,6 +140,10 @@ const fn block(name: &'static str, arguments: &'static [Argument]) -> Argument {
 impl Argument {
     const fn after(self, token: &'static str) -> Self {
         Self { token, ..self }
+    }
+
+    const fn level(self, level: u16) -> Self {
+        Self { level, ..self }
     }
 
     const fn optional(self) -> Self {

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::command::patterns::idempotent_retries;
+use crate::command::server::connection::atomic;
 
 const TRANSACTIONS: Family = Family::new(Group::Transactions, categories!(TRANSACTION), props!());
 
@@ -52,6 +53,13 @@ pub(super) static COMMANDS: &[Command] = &[
         arg("hash", "string"),
     ])
     .note("Quorate extension: see [lost writes](../operations/lost-writes.md)."),
+    connection(TRANSACTIONS, "atomic", 1, flags!(NOSCRIPT FAST), atomic)
+        .level(8)
+        .categories(categories!(TRANSACTION QUEUE))
+        .props(props!(ROLLS_BACK NO_DATA))
+        .since("9.0.0")
+        .summary("Discards its transaction if one of the commands fails.")
+        .note("Quorate extension: see [ATOMIC](quorate-commands.md#atomic)."),
     session(TRANSACTIONS, "discard", 1, flags!(NOSCRIPT LOADING STALE FAST ALLOW_BUSY))
         .props(props!(NOT_QUEUED))
         .control(Control::Discard)

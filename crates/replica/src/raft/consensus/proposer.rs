@@ -16,6 +16,7 @@ use crate::clock::Clock;
 use crate::identity::Identity;
 use crate::raft::Raft;
 use crate::raft::forwarder::Forwarder;
+use crate::raft::read_readiness::ReadFreshness;
 use crate::raft::regions::RegionLease;
 use crate::raft::state_machine::Event;
 use crate::transport::Message;
@@ -34,6 +35,7 @@ pub(crate) struct Proposer {
     pub(crate) few_replicas: Arc<AtomicBool>,
     /// The cluster version at the replica's applied index.
     pub(crate) level: Arc<AtomicU16>,
+    pub(super) freshness: Arc<ReadFreshness>,
     /// Keeps this node's own proposals in order.
     order_lock: Arc<tokio::sync::Mutex<()>>,
     region_lease: RegionLease,
@@ -55,6 +57,7 @@ impl Proposer {
             memory_short: Arc::default(),
             few_replicas: Arc::default(),
             level: Arc::new(level::OLDEST.into()),
+            freshness: Arc::default(),
             order_lock: Arc::default(),
             region_lease,
             identity,
@@ -102,6 +105,7 @@ impl Proposer {
         header.seed = self.env.random.next_u64();
         header.memory_short = self.memory_short.load(Ordering::Relaxed);
         header.few_replicas = self.few_replicas.load(Ordering::Relaxed);
+        header.in_outage = self.freshness.is_in_outage();
         batch::patch_header(&mut batch.bytes, &header);
         self.propose(batch.freeze(), on_refused).await;
     }

@@ -220,6 +220,7 @@ impl Consensus {
         let region_lease = RegionLease::default();
         let proposer =
             Proposer::new(raft.clone(), env.clone(), clock.clone(), region_lease.clone(), identity.clone());
+        let freshness = proposer.freshness.clone();
         let leadership = Leadership {
             raft: raft.clone(),
             peers: peers.clone(),
@@ -249,7 +250,7 @@ impl Consensus {
             digests: Arc::default(),
             snapshots: snapshots.clone(),
             proposer: proposer.clone(),
-            freshness: Arc::default(),
+            freshness,
             leadership: leadership.clone(),
             doubts,
             keyring: keyring.clone(),

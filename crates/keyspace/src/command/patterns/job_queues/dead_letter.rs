@@ -10,7 +10,7 @@ use super::{ALL_MAX, NOT_RETRIED, ONLY_ALL, Outcome, is, queue_of};
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
 
-/// `QJOB PAUSE|RESUME|RETRY|CANCEL key id|* [id …]`: replies with the number of changes. RETRY requeues dead-letter jobs.
+/// `QJOB PAUSE|RESUME|RETRY|CANCEL|ABORT key id|* [id …]`: replies with the number of changes. RETRY requeues dead-letter jobs.
 pub(crate) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (what, key, ids) = (ctx.arg(1), ctx.arg(2), ctx.args.get(3..).unwrap_or_default());
     let now_ms = ctx.time_ms();
@@ -31,7 +31,9 @@ pub(crate) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         reply.int(changes.into());
         return Ok(());
     }
-    if !retries && !is(what, "CANCEL") {
+    let level = ctx.keyspace.level();
+    let aborts = level.identifies_jobs && is(what, "ABORT");
+    if !retries && !aborts && !is(what, "CANCEL") {
         return Err(CommandError::SYNTAX);
     }
     let Some(queue) = ctx.get_queue(key)? else {
@@ -39,17 +41,26 @@ pub(crate) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         return Ok(());
     };
     let is_allowed = |job: &Job| !retries || ctx.keyspace.may_retry(job);
-    let cancels_schedules = ctx.keyspace.level().supports_job_workflows;
+    let cancels_schedules = level.supports_job_workflows;
     let meant: Vec<u64> = match ids {
         [b"*"] => {
             let is_meant = |job: &&Job| match job.state {
                 State::Ended { how, .. } => retries && how == JobOutcome::DeadLetter && is_allowed(job),
-                State::Claimed { .. } => !retries && cancels_schedules && !job.schedule.is_empty(),
+                State::Claimed { .. } if !aborts => !retries && cancels_schedules && !job.schedule.is_empty(),
                 _ => !retries && !job.is_compensating(),
             };
-            queue.jobs_from(0).filter(is_meant).take(ALL_MAX).map(|job| job.number).collect()
+            let mut numbers = Vec::new();
+            for job in queue.jobs_from(0).filter(is_meant) {
+                if !(retries && level.identifies_jobs) || queue.can_follow_dependencies(job, &numbers) {
+                    numbers.push(job.number);
+                }
+                if numbers.len() == ALL_MAX {
+                    break;
+                }
+            }
+            numbers
         }
-        ids => ids.iter().flat_map(|id| queue.resolve_id(id)).collect(),
+        ids => ids.iter().flat_map(|id| queue.find(id, level)).collect(),
     };
     if !meant.iter().filter_map(|number| queue.job(*number)).all(is_allowed) {
         return Err(NOT_RETRIED);
@@ -61,6 +72,8 @@ pub(crate) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         let mut done = |number: &u64| {
             if retries {
                 queue.resume(*number) || queue.retry(*number, now_ms)
+            } else if aborts {
+                queue.abort(*number, now_ms)
             } else {
                 queue.cancel(*number, now_ms)
             }

@@ -1,6 +1,7 @@
 //! `QADD … AFTER id`: resolves the jobs that a new job waits for.
 
 use quorate_data::error::CommandError;
+use quorate_data::level::Behaviour;
 use quorate_data::types::queue::{DEPENDENCIES_MAX, Job, Queue};
 
 const TOO_MANY: CommandError = CommandError::fixed("ERR a job can wait for at most 1000 jobs");
@@ -9,13 +10,14 @@ const TOO_MANY_DEPENDENTS: CommandError =
 const NOT_COMBINED: CommandError =
     CommandError::fixed("ERR AFTER cannot be combined with REPLACE, EVERY or CRON");
 
-/// The sorted numbers of the jobs with these IDs that have not completed.
+/// Makes a job depend on those with these IDs. It ignores an ID that is not in the queue.
 pub(super) fn resolve(
     queue: Option<&Queue>,
-    job: &Job,
+    job: &mut Job,
     replace: bool,
     ids: &[&[u8]],
-) -> Result<Box<[u64]>, CommandError> {
+    level: &Behaviour,
+) -> Result<(), CommandError> {
     if ids.len() > DEPENDENCIES_MAX {
         return Err(TOO_MANY);
     }
@@ -24,13 +26,19 @@ pub(super) fn resolve(
         return Err(NOT_COMBINED);
     }
     let Some(queue) = queue.filter(|queue| queue.duplicate_of(job).is_none()) else {
-        return Ok(Box::default());
+        return Ok(());
     };
-    let mut numbers: Vec<u64> = ids.iter().filter_map(|id| queue.dependency(id)).collect();
-    numbers.sort_unstable();
-    numbers.dedup();
-    if numbers.iter().any(|number| queue.dependent_count(*number) >= DEPENDENCIES_MAX) {
+    let mut inputs: Vec<u64> =
+        ids.iter().filter_map(|id| Some(queue.current(id, level).last()?.number)).collect();
+    inputs.sort_unstable();
+    inputs.dedup();
+    job.after =
+        inputs.iter().copied().filter(|number| !queue.job(*number).is_some_and(Job::is_done)).collect();
+    if job.after.iter().any(|number| queue.dependent_count(*number) >= DEPENDENCIES_MAX) {
         return Err(TOO_MANY_DEPENDENTS);
     }
-    Ok(numbers.into())
+    if level.identifies_jobs {
+        job.change_details(|details| details.inputs = inputs);
+    }
+    Ok(())
 }

@@ -1,6 +1,7 @@
 //! QINFO: counts and lists the jobs of a queue by state, including dead-letter jobs.
 
 use quorate_data::error::CommandError;
+use quorate_data::level::Behaviour;
 use quorate_data::types::queue::{Job, JobOutcome, Queue, QueueTime, State};
 
 use super::{COUNT_MAX, Outcome, is, number};
@@ -18,7 +19,8 @@ pub(crate) fn qinfo(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         return Ok(());
     };
     let now = QueueTime { ms: ctx.time_ms(), grace_ms: 0 };
-    let has_workflows = ctx.keyspace.level().supports_job_workflows;
+    let level = ctx.keyspace.level();
+    let has_workflows = level.supports_job_workflows;
     match *ctx.args.get(2..).unwrap_or_default() {
         [] => {
             let oldest_ms = queue.oldest_due(now).map_or(0, |due| now.ms - due);
@@ -35,12 +37,10 @@ pub(crate) fn qinfo(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
                 reply_workflow_counts(queue, now, reply);
             }
         }
-        [option, id] if is(option, "ID") => {
-            match queue.resolve_id(id).first().and_then(|number| queue.job(*number)) {
-                Some(job) => reply_job(queue, job, now, has_workflows, reply),
-                None => reply.null(),
-            }
-        }
+        [option, id] if is(option, "ID") => match queue.current(id, level).next() {
+            Some(job) => reply_job(queue, job, now, level, reply),
+            None => reply.null(),
+        },
         [option, state, cursor, ref rest @ ..] if is(option, "LIST") => {
             let count = match rest {
                 [] => 10,
@@ -56,7 +56,7 @@ pub(crate) fn qinfo(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             reply.array(2);
             reply.bulk(next.to_string().as_bytes());
             reply.array(found.len());
-            found.into_iter().for_each(|job| reply_job(queue, job, now, has_workflows, reply));
+            found.into_iter().for_each(|job| reply_job(queue, job, now, level, reply));
         }
         _ => return Err(CommandError::SYNTAX),
     }
@@ -85,7 +85,8 @@ fn state_of(queue: &Queue, job: &Job, now: QueueTime) -> &'static str {
     }
 }
 
-fn reply_job(queue: &Queue, job: &Job, now: QueueTime, has_workflows: bool, reply: &mut Reply<'_>) {
+fn reply_job(queue: &Queue, job: &Job, now: QueueTime, level: &Behaviour, reply: &mut Reply<'_>) {
+    let has_workflows = level.supports_job_workflows;
     let (state, id, step) = (state_of(queue, job, now), job.id(), job.step());
     let texts = [
         ("id", if job.name.is_empty() { &id[..] } else { &job.name }),
@@ -96,7 +97,7 @@ fn reply_job(queue: &Queue, job: &Job, now: QueueTime, has_workflows: bool, repl
         ("schedule", &job.schedule),
         ("step", step.as_bytes()),
     ];
-    reply.map(texts.len() + if has_workflows { 5 } else { 2 });
+    reply.map(texts.len() + if has_workflows { 5 } else { 2 } + if level.identifies_jobs { 5 } else { 0 });
     for (name, value) in texts {
         reply.bulk(name.as_bytes());
         reply.bulk(value);
@@ -115,5 +116,19 @@ fn reply_job(queue: &Queue, job: &Job, now: QueueTime, has_workflows: bool, repl
         reply.bulk(&job.progress);
         reply.bulk(b"dependencies");
         reply.count(job.after.len());
+    }
+    if level.identifies_jobs {
+        let (uid, details) = (Job::uid(job.number), job.details());
+        for (name, value) in
+            [("uid", uid.as_bytes()), ("task", &details.task_name), ("trace", &details.trace)]
+        {
+            reply.bulk(name.as_bytes());
+            reply.bulk(value);
+        }
+        reply.bulk(b"max-tries");
+        reply.int(queue.max_tries(job) as i64);
+        reply.bulk(b"inputs");
+        reply.array(details.inputs.len());
+        details.inputs.iter().for_each(|number| reply.bulk(Job::uid(*number).as_bytes()));
     }
 }

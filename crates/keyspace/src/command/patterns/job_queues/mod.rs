@@ -1,33 +1,37 @@
-//! Job queues: QADD, QSAGA, QPOP, QACK, QCOMPLETE, QMACK, QMCOMPLETE, QPROGRESS, QJOB, QSET and QINFO.
+//! Job queues: QADD, QSAGA, QPOP, QSTART, QACK, QCOMPLETE, QMACK, QMCOMPLETE, QPROGRESS, QJOB, QSET, QINFO and QWAIT.
 //!
 //! QPOP claims a job for a visibility timeout and returns a fencing token, which QACK, EXTEND and RELEASE require. A job that runs out of
 //! attempts becomes a dead-letter job: QINFO lists such jobs, and QJOB retries them.
 
 mod batches;
+mod claims;
 mod dead_letter;
 mod dependencies;
 mod info;
 mod results;
 mod sagas;
+mod wait;
 
 pub(crate) use batches::{qmack, qmcomplete};
+pub(crate) use claims::{qpop, qpop_group, qstart};
 pub(crate) use dead_letter::qjob;
 pub(crate) use info::qinfo;
 pub(crate) use results::{check_result, qcomplete, qprogress};
 pub(crate) use sagas::qsaga;
+pub(crate) use wait::{has_outcome, qwait, qwait_or_block};
 
 use quorate_data::error::CommandError;
+use quorate_data::level::Behaviour;
 use quorate_data::number::parse_i64;
-use quorate_data::types::queue::{Job, Queue, QueueTime, Rate, ReleaseMode, Schedule, State, Task};
+use quorate_data::types::queue::{
+    Job, Queue, QueueTime, Rate, ReleaseMode, Schedule, TASK_NAME_BYTES_MAX, TRIES_LIMIT_MAX, Task,
+};
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
-use super::locks::{NO_CLAIM, parse_duration};
+use super::locks::NO_CLAIM;
 use crate::command::invoke::context::WriteCtx;
-use crate::command::is_once;
 use crate::command::reply::Reply;
-use crate::command::types::blocking::parse_timeout_ms;
-use crate::state::blocked_clients::{BlockRequest, BlockedOn};
 use crate::state::events::NotifyFlags;
 use crate::state::keyspace::{Expiry, Keyspace};
 
@@ -45,6 +49,13 @@ const FULL: CommandError = CommandError::fixed("OVERLOADED the queue has as many
 const NO_SCHEDULE: CommandError = CommandError::fixed(
     "ERR EVERY takes milliseconds, and CRON five fields in UTC that name a time which comes",
 );
+const NO_EXTENDED_SCHEDULE: CommandError = CommandError::fixed(
+    "ERR EVERY takes milliseconds, and CRON five fields, six with seconds first, or a shorthand such as @daily, for a time that occurs",
+);
+const GENERATED_ID: CommandError = CommandError::fixed(
+    "ERR this ID is a UID, or the generated ID of another job in the queue: give it a prefix",
+);
+const TASK_NAME_TOO_LONG: CommandError = CommandError::fixed("ERR the name of a task has at most 1024 bytes");
 const NO_ZONE: CommandError = CommandError::fixed(
     "ERR TZ needs CRON, and takes an IANA time zone such as Europe/Berlin or a POSIX rule such as CET-1CEST,M3.5.0,M10.5.0/3",
 );
@@ -89,8 +100,9 @@ fn queue_of<'a>(ctx: &'a mut WriteCtx<'_>, key: &[u8]) -> Result<&'a mut Queue, 
     ctx.modify_queue(key)?.ok_or(NO_QUEUE)
 }
 
-fn schedule(text: &[u8]) -> Result<Schedule, CommandError> {
-    Schedule::parse(text).filter(|schedule| !schedule.has_zone()).ok_or(NO_SCHEDULE)
+fn schedule(text: &[u8], level: &Behaviour) -> Result<Schedule, CommandError> {
+    let error = if level.identifies_jobs { NO_EXTENDED_SCHEDULE } else { NO_SCHEDULE };
+    Schedule::parse_new(text, level).filter(|schedule| !schedule.has_zone()).ok_or(error)
 }
 
 /// Makes the cron expression of a job apply in a time zone.
@@ -113,17 +125,19 @@ fn rate(count: &[u8], period: &[u8]) -> Result<Option<Rate>, CommandError> {
 }
 
 /// `QADD key job [CALL] [ID name [REPLACE]] [GROUP name] [PRIORITY s] [WITHIN ms] [AFTER id …]
-/// [DELAY ms | EVERY ms | CRON "m h d m w" [TZ zone]]`
+/// [DELAY ms | EVERY ms | CRON "m h d m w" [TZ zone]] [TASK name] [TRIES n] [BACKOFF ms] [WITHUID]`
 pub(crate) fn qadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let key = ctx.arg(1);
     let (caller, now_ms) = (ctx.keyspace.caller, ctx.time_ms());
-    let (mut replace, mut zone, mut after) = (false, None, Vec::new());
-    let has_workflows = ctx.keyspace.level().supports_job_workflows;
+    let (mut how, mut zone, mut after, mut delayed_to) = (Adding::default(), None, Vec::new(), None);
+    let level = ctx.keyspace.level();
+    let has_workflows = level.supports_job_workflows;
     let mut job = Job::new(b"", Task { text: ctx.arg(2).into(), ..Task::default() }, now_ms);
     let mut options = ctx.args.get(3..).unwrap_or_default().iter();
     while let Some(option) = options.next() {
         match option {
-            option if is(option, "REPLACE") => replace = true,
+            option if is(option, "REPLACE") => how.replace = true,
+            option if level.identifies_jobs && is(option, "WITHUID") => how.with_uid = true,
             option if is(option, "CALL") => job.task.caller = Some(caller),
             option => {
                 let value = *options.next().ok_or(CommandError::SYNTAX)?;
@@ -136,15 +150,19 @@ pub(crate) fn qadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
                     option if is(option, "WITHIN") => job.within_ms = number(value, YEAR_MS)?,
                     option if has_workflows && is(option, "AFTER") => after.push(value),
                     option if has_workflows && is(option, "TZ") => zone = Some(value),
-                    option if is(option, "DELAY") => job.due_ms = now_ms + number(value, YEAR_MS)?,
+                    option if is(option, "DELAY") => {
+                        job.due_ms = now_ms + number(value, YEAR_MS)?;
+                        delayed_to = Some(job.due_ms);
+                    }
                     option if is(option, "EVERY") || is(option, "CRON") => {
                         let is_number = value.iter().all(u8::is_ascii_digit);
-                        job.due_ms = schedule(value)?.next(now_ms).ok_or(NO_SCHEDULE)?;
+                        job.due_ms = schedule(value, level)?.next(now_ms).ok_or(NO_SCHEDULE)?;
                         if is_number != is(option, "EVERY") {
                             return Err(NO_SCHEDULE);
                         }
-                        job.schedule = value.into();
+                        (job.schedule, delayed_to) = (value.into(), None);
                     }
+                    option if level.identifies_jobs => set_detail(&mut job, option, value)?,
                     _ => return Err(CommandError::SYNTAX),
                 }
             }
@@ -152,6 +170,7 @@ pub(crate) fn qadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     }
     if let Some(zone) = zone {
         set_zone(&mut job, zone, now_ms)?;
+        job.due_ms = delayed_to.filter(|_| level.identifies_jobs).unwrap_or(job.due_ms);
     }
     let schedule_bytes = if ctx.keyspace.level().owns_jobs { job.schedule.len() } else { 0 };
     if (job.task.text.len() + job.name.len() + job.task.group.len()).max(schedule_bytes) > TEXT_BYTES_MAX {
@@ -164,13 +183,43 @@ pub(crate) fn qadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         ctx.keyspace.check_new_job(&job.task.text)?;
     }
     if !after.is_empty() {
-        job.after = dependencies::resolve(ctx.get_queue(key)?, &job, replace, &after)?;
+        dependencies::resolve(ctx.get_queue(key)?, &mut job, how.replace, &after, level)?;
     }
-    add(ctx, key, job, replace, reply)
+    add(ctx, key, job, how, reply)
 }
 
-fn add(ctx: &mut WriteCtx<'_>, key: &[u8], job: Job, replace: bool, reply: &mut Reply<'_>) -> Outcome {
+/// Handles TASK, TRIES and BACKOFF of QADD.
+fn set_detail(job: &mut Job, option: &[u8], value: &[u8]) -> Outcome {
+    if is(option, "TASK") {
+        if value.len() > TASK_NAME_BYTES_MAX {
+            return Err(TASK_NAME_TOO_LONG);
+        }
+        job.change_details(|details| details.task_name = value.into());
+    } else if is(option, "TRIES") {
+        let tries = number(value, TRIES_LIMIT_MAX)?.max(1);
+        job.change_details(|details| details.max_tries = Some(tries));
+    } else if is(option, "BACKOFF") {
+        let ms = number(value, DAY_MS)?;
+        job.change_details(|details| details.backoff_ms = Some(ms));
+    } else {
+        return Err(CommandError::SYNTAX);
+    }
+    Ok(())
+}
+
+/// The options of QADD that are not stored in the job.
+#[derive(Clone, Copy, Default)]
+struct Adding {
+    replace: bool,
+    with_uid: bool,
+}
+
+fn add(ctx: &mut WriteCtx<'_>, key: &[u8], job: Job, how: Adding, reply: &mut Reply<'_>) -> Outcome {
+    let (Adding { replace, with_uid }, level) = (how, ctx.keyspace.level());
     // Check everything before changing anything.
+    if level.identifies_jobs && Queue::is_generated_id(ctx.get_queue(key)?, &job.name) {
+        return Err(GENERATED_ID);
+    }
     if ctx.get_queue(key)?.is_some_and(|queue| queue.is_full_for(&job)) {
         return Err(FULL);
     }
@@ -181,93 +230,27 @@ fn add(ctx: &mut WriteCtx<'_>, key: &[u8], job: Job, replace: bool, reply: &mut 
     let duplicate = ctx.get_queue(key)?.and_then(|queue| queue.duplicate_of(&job));
     let new_owner =
         job.owner().filter(|owner| duplicate.is_none_or(|old| replace && old.owner() != Some(*owner)));
+    let duplicate = duplicate.map(|job| job.number);
     if let Some(owner) = new_owner {
         if ctx.keyspace.is_at_job_limit(owner, key) {
             return Err(TOO_MANY_CALLS);
         }
         *ctx.keyspace.timers.owners.added.entry(owner).or_default() += 1;
     }
-    let name = job.name.clone();
-    let added = queue_of(ctx, key)?.push(job, replace).map(|job| job.number);
-    match added {
-        Some(number) => {
-            ctx.notify(NotifyFlags::GENERIC, "qadd", key);
-            reply.bulk(
-                if name.is_empty() { number.to_string().into_bytes() } else { name.into_vec() }.as_slice(),
-            );
-        }
+    let (name, has_priority, now) = (job.name.clone(), job.head_start_ms > 0, ctx.keyspace.queue_time());
+    let queue = queue_of(ctx, key)?;
+    let added = queue.push(job, replace).map(|job| job.number);
+    if has_priority && level.identifies_jobs {
+        queue.order_due_jobs(now);
+    }
+    if added.is_some() {
+        ctx.notify(NotifyFlags::GENERIC, "qadd", key);
+    }
+    match added.or(duplicate.filter(|_| with_uid)) {
+        Some(number) if with_uid => reply.bulk(Job::uid(number).as_bytes()),
+        Some(number) if name.is_empty() => reply.bulk(number.to_string().as_bytes()),
+        Some(_) => reply.bulk(&name),
         None => reply.null(),
-    }
-    Ok(())
-}
-
-/// The GROUP of a blocked QPOP.
-pub(crate) fn qpop_group(args: &[Box<[u8]>]) -> Option<&[u8]> {
-    // The QPOP may be wrapped in ONCE.
-    let options = if is_once(args.first()?) { 6 } else { 3 };
-    let (pairs, _) = args.get(options..)?.as_chunks::<2>();
-    pairs.iter().find(|[option, _]| is(option, "GROUP")).map(|[_, group]| &**group)
-}
-
-/// `QPOP key ms [GROUP name] [COUNT n] [BLOCK ms]`
-pub(crate) fn qpop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    let key = ctx.arg(1);
-    let ms = parse_duration(ctx.arg(2), 1)?;
-    let (mut count, mut block_ms, mut group) = (1, None, None);
-    let (pairs, rest) = ctx.args.get(3..).unwrap_or_default().as_chunks::<2>();
-    for [option, value] in pairs {
-        match option {
-            option if is(option, "COUNT") => count = number(value, COUNT_MAX)?.max(1) as usize,
-            option if is(option, "GROUP") => group = Some(*value),
-            option if is(option, "BLOCK") => block_ms = Some(parse_timeout_ms(value)?),
-            _ => return Err(CommandError::SYNTAX),
-        }
-    }
-    if !rest.is_empty() {
-        return Err(CommandError::SYNTAX);
-    }
-    let now = ctx.keyspace.queue_time();
-    let available = ctx.get_queue(key)?.map_or(0, |queue| queue.available(group, now));
-    let tokens: Vec<u64> = (0..count.min(available)).map(|_| ctx.keyspace.next_fencing_token()).collect();
-    let mut taken = Vec::new();
-    if available > 0
-        && let Some(queue) = ctx.modify_queue(key)?
-    {
-        let mut tokens = tokens.into_iter();
-        taken =
-            queue.claim(group, now, ms, count.min(available), || tokens.next().expect("one token per job"));
-    }
-    if taken.is_empty() {
-        let wait = block_ms.map(|timeout_ms| BlockRequest {
-            kind: BlockedOn::Job,
-            keys: 1..2,
-            timeout_ms,
-            args: None,
-            claim: None,
-        });
-        let may_wait = ctx.may_block();
-        let Some(wait) = wait.filter(|_| may_wait) else {
-            reply.null_array();
-            return Ok(());
-        };
-        let outcome = ctx.block(wait);
-        // Some jobs may have been dead-lettered, and an error would claim that nothing changed.
-        if available > 0 && outcome.is_err() {
-            reply.null_array();
-            return Ok(());
-        }
-        return outcome;
-    }
-    ctx.notify(NotifyFlags::GENERIC, "qpop", key);
-    reply.array(taken.len());
-    for job in &taken {
-        let State::Claimed { token, .. } = job.state else { unreachable!("the job was just claimed") };
-        reply.array(5);
-        reply.int(token as i64);
-        reply.bulk(&job.id());
-        reply.bulk(&job.task.text);
-        reply.int(job.tries.into());
-        reply.int(job.due_ms as i64);
     }
     Ok(())
 }
@@ -334,14 +317,14 @@ pub(crate) fn extend(ctx: &mut WriteCtx<'_>, ms: u64) -> Result<bool, CommandErr
     Ok(true)
 }
 
-/// `RELEASE key token [SILENT|FAIL|FATAL] [DELAY ms] [REASON text]` for a job. Returns false if the key is not a queue.
+/// `RELEASE key token [SILENT|FAIL|FATAL] [DELAY ms] [REASON text] [TRACE text]` for a job. Returns false if the key is not a queue.
 pub(crate) fn release(ctx: &mut WriteCtx<'_>) -> Result<bool, CommandError> {
     let key = ctx.arg(1);
     if !matches!(ctx.get(key), Some(Value::Queue(_))) {
         return Ok(false);
     }
     let token = valid_token(ctx, key, ctx.arg(2))?.ok_or(NO_CLAIM)?;
-    let (mut how, mut pause_ms, mut reason) = (ReleaseMode::Failed, None, &b""[..]);
+    let (mut how, mut pause_ms, mut reason, mut trace) = (ReleaseMode::Failed, None, &b""[..], &b""[..]);
     let mut options = ctx.args.get(3..).unwrap_or_default().iter();
     while let Some(option) = options.next() {
         match option {
@@ -352,11 +335,17 @@ pub(crate) fn release(ctx: &mut WriteCtx<'_>) -> Result<bool, CommandError> {
                 pause_ms = Some(number(options.next().ok_or(CommandError::SYNTAX)?, YEAR_MS)?);
             }
             option if is(option, "REASON") => reason = options.next().ok_or(CommandError::SYNTAX)?,
+            option if is(option, "TRACE") && ctx.keyspace.level().identifies_jobs => {
+                trace = options.next().ok_or(CommandError::SYNTAX)?
+            }
             _ => return Err(CommandError::SYNTAX),
         }
     }
     let now_ms = ctx.time_ms();
     if let Some(queue) = ctx.modify_queue(key)? {
+        if how != ReleaseMode::Silent {
+            queue.set_trace(token, trace);
+        }
         queue.release_claim(token, how, now_ms, pause_ms, &reason[..reason.len().min(1000)]);
     }
     Ok(true)
@@ -372,7 +361,7 @@ pub(crate) fn qset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         let mut next = || words.next().copied().ok_or(CommandError::SYNTAX);
         let value = next()?;
         match option {
-            option if is(option, "TRIES") => settings.tries = number(value, 1_000_000)?.max(1),
+            option if is(option, "TRIES") => settings.tries = number(value, TRIES_LIMIT_MAX)?.max(1),
             option if is(option, "BACKOFF") => settings.backoff_ms = number(value, DAY_MS)?,
             option if is(option, "LIMIT") => settings.limit = number(value, u32::MAX.into())?.max(1),
             option if is(option, "GROUPLIMIT") => {

@@ -3,7 +3,7 @@
 use quorate_data::error::CommandError;
 use quorate_data::types::queue::{Job, Saga, Step, Task};
 
-use super::{Outcome, TEXT_BYTES_MAX, TOO_LONG, YEAR_MS, add, is, number};
+use super::{Adding, Outcome, TEXT_BYTES_MAX, TOO_LONG, YEAR_MS, add, is, number};
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
 
@@ -31,7 +31,7 @@ pub(crate) fn qsaga(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (first, within_ms) = (steps[0].task.clone(), steps[0].within_ms);
     let saga = Some(Box::new(Saga { steps, ..Saga::default() }));
     let job = Job { within_ms, saga, ..Job::new(id, first, ctx.time_ms()) };
-    add(ctx, key, job, false, reply)
+    add(ctx, key, job, Adding::default(), reply)
 }
 
 fn parse(words: &[&[u8]], caller: u64) -> Result<Vec<Step>, CommandError> {

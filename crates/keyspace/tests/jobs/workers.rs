@@ -1,0 +1,249 @@
+//! What workers rely on from cluster version 8: claims in two steps, UIDs, results for dependents, QWAIT and ATOMIC.
+
+use super::cluster::Cluster;
+use super::workflows::{claim, cluster, finish, ids};
+
+/// Claims the only available job under a request ID, and returns its token.
+fn request(c: &mut Cluster, id: &str) -> String {
+    let [(_, token)] = claim(c, &format!("REQUEST {id}")).try_into().expect("one job is available");
+    token
+}
+
+#[test]
+pub(crate) fn only_a_started_claim_uses_an_attempt() {
+    let mut c = cluster(&["QADD q x ID a TRIES 1"]);
+    let lost = request(&mut c, "r");
+    c.pass(1000);
+    let token = request(&mut c, "s");
+    assert_eq!(
+        [c.run(&format!("QSTART q 2000 {lost} {token} {token}")), c.job("q", "a", "tries")],
+        ["[0, 1, 1]", "1"]
+    );
+    c.pass(1999);
+    assert_eq!([ids(&mut c, "REQUEST s"), c.job("q", "a", "state")], ["", "taken"]);
+    c.pass(1);
+    assert_eq!([ids(&mut c, ""), c.job("q", "a", "state"), c.run("QSTART missing 1")], ["", "dead", "[]"]);
+}
+
+#[test]
+pub(crate) fn a_repeated_request_gets_the_same_claims() {
+    let mut c = cluster(&["QADD q x", "QADD q y PRIORITY 5", "QADD q z"]);
+    let first = claim(&mut c, "COUNT 2 REQUEST r");
+    c.pass(999);
+    assert_eq!(claim(&mut c, "REQUEST r"), first);
+    c.pass(999);
+    c.run(&format!("RELEASE q {} SILENT", first[1].1));
+    assert_eq!(
+        ids(&mut c, "REQUEST s"),
+        "1 3",
+        "a returned job keeps its place, and the other claim was extended"
+    );
+}
+
+#[test]
+fn a_request_claims_a_bounded_number_of_bytes() {
+    let mut c = cluster(&[&*format!("QADD q {}", "x".repeat(600_000)); 3]);
+    assert_eq!([ids(&mut c, "REQUEST r"), ids(&mut c, "REQUEST s")], ["1 2", "3"]);
+}
+
+#[test]
+fn a_claim_says_whether_it_must_be_started_first() {
+    let mut c = cluster(&["QADD q x TASK send TRIES 3"]);
+    assert!(c.run("QPOP q 10 REQUEST r").ends_with("quorate:job:1, send, 3, 0]]"));
+    c.pass(10);
+    assert!(c.run("QPOP q 10 REQUEST s").ends_with("3, 1]]"), "it may have crashed its worker");
+    c.run("QADD q x TRIES 1");
+    assert!(c.run("QPOP q 10 REQUEST t").ends_with("1, 1]]"));
+}
+
+#[test]
+fn a_job_has_its_own_backoff_and_the_trace_of_its_last_failure() {
+    let mut c = cluster(&["QSET q TRIES 1", "QADD q x ID a", "QADD q x ID a REPLACE TRIES 2 BACKOFF 50"]);
+    finish(&mut c, "a", &format!("RELEASE q TOKEN TRACE {}", "x".repeat(20_000)));
+    assert_eq!(c.job("q", "a", "trace").len(), 16 << 10);
+    c.pass(49);
+    assert_eq!(ids(&mut c, ""), "");
+    c.pass(1);
+    finish(&mut c, "a", "RELEASE q TOKEN TRACE second");
+    assert_eq!(["state", "trace"].map(|field| c.job("q", "a", field)), ["dead", "second"]);
+}
+
+#[test]
+pub(crate) fn an_id_names_one_job() {
+    let mut c = cluster(&["QADD q x DELAY 9000", "QADD q x ID 3 DELAY 9000"]);
+    assert_eq!([c.run("QADD q x DELAY 9000"), c.job("q", "01", "state")], ["4", "gone"]);
+    for line in ["QADD q x ID 1", "QSAGA q 4 STEP x", "QADD other x ID quorate:job:9"] {
+        assert!(c.run(line).contains("give it a prefix"), "{line}");
+    }
+    let first = c.run("QADD q x ID a WITHUID");
+    assert_eq!(c.run("QADD q x WITHUID ID a"), first);
+    finish(&mut c, "a", "RELEASE q TOKEN FATAL");
+    assert_ne!(c.run("QADD q x ID a WITHUID"), first);
+    finish(&mut c, "a", "QACK q TOKEN");
+    assert_eq!([c.job("q", "a", "state"), c.job("q", &first, "state")], ["gone", "dead"]);
+    c.run("QADD q x ID b AFTER a");
+    assert_eq!(
+        [c.run("QJOB RETRY q a"), c.job("q", "a", "uid"), c.job("q", "b", "state")],
+        ["1", &first, "waiting"]
+    );
+}
+
+#[test]
+pub(crate) fn a_result_lasts_while_a_dependent_may_run() {
+    for limit in ["KEEP 1", "RETAIN 1000", "RETAIN 0"] {
+        let mut c =
+            cluster(&[&format!("QSET q {limit}"), "QADD q x ID a", "QADD q x ID b AFTER a DELAY 5000"]);
+        finish(&mut c, "a", "QCOMPLETE q TOKEN 42");
+        c.run("QADD q x ID other");
+        finish(&mut c, "other", "QCOMPLETE q TOKEN 0");
+        c.pass(5000);
+        c.run("QADD q x ID late AFTER a DELAY 5000");
+        assert_eq!(
+            c.run(r#"EVAL "return redis.call('RESTORE', 'q', 0, redis.call('DUMP', 'q'), 'REPLACE')" 0"#),
+            "+OK"
+        );
+        finish(&mut c, "b", "RELEASE q TOKEN FATAL");
+        c.run("QJOB CANCEL q late");
+        assert_eq!([c.job("q", "a", "result"), c.run("QJOB RETRY q *")], ["42", "1"], "{limit}");
+        finish(&mut c, "b", "QCOMPLETE q TOKEN 1");
+        assert_eq!(c.job("q", "a", "result"), "gone", "{limit}");
+    }
+}
+
+#[test]
+pub(crate) fn a_bulk_retry_skips_jobs_whose_dependency_cannot_complete() {
+    for (dependency, remedy, retried) in [
+        ("QSAGA q a STEP x", "PING", "0"),
+        ("QADD q x ID a", "QJOB CANCEL q a", "0"),
+        ("QADD q x ID a", "QJOB RETRY q a", "2"),
+        ("QADD q x ID a", "PING", "3"),
+    ] {
+        let mut c = cluster(&[dependency, "QADD q x ID b AFTER a", "QADD q x ID c AFTER b"]);
+        let token = c.take("q").unwrap();
+        c.run(&format!("RELEASE q {token} FATAL"));
+        c.settle();
+        c.run(remedy);
+        if let Some(token) = c.take("q") {
+            c.run(&format!("QACK q {token}"));
+        }
+        assert_eq!(c.run("QJOB RETRY q *"), retried, "{dependency}, {remedy}");
+    }
+}
+
+#[test]
+pub(crate) fn a_failing_run_does_not_delay_its_schedule() {
+    let mut c = cluster(&["QADD q x ID tick EVERY 1000 BACKOFF 60000"]);
+    for how in ["FAIL", "DELAY 5000", "FATAL", "FATAL REASON broken", "FAIL"] {
+        c.pass(1000);
+        finish(&mut c, "tick", &format!("RELEASE q TOKEN {how}"));
+    }
+    assert_eq!(["state", "reason"].map(|field| c.job("q", "3", field)), ["dead", "run of tick: broken"]);
+    assert_eq!([c.run("QJOB RETRY q *"), ids(&mut c, "")], ["1", "3"]);
+}
+
+#[test]
+fn an_urgent_job_overtakes_a_bulk_and_a_delay_applies_in_a_zone() {
+    let mut c = cluster(&["QADD q x ID daily CRON @daily TZ Europe/Berlin DELAY 0"]);
+    finish(&mut c, "daily", "QACK q TOKEN");
+    c.pass(1);
+    c.run_all("default", (0..2500).map(|_| "QADD q x".to_owned()));
+    c.run("QADD q x ID urgent PRIORITY 60");
+    assert_eq!(ids(&mut c, "COUNT 1"), "urgent");
+}
+
+#[test]
+fn an_aborted_job_loses_its_claim_and_keeps_its_name_until_the_worker_reports() {
+    let mut c = cluster(&["QADD q x ID a"]);
+    let token = c.take("q").unwrap();
+    assert_eq!(
+        ["QJOB CANCEL q a", "QJOB ABORT q *", &format!("QSTART q 1 {token}")].map(|line| c.run(line)),
+        ["0", "1", "[0]"]
+    );
+    c.run("QADD q x ID a");
+    assert_eq!(ids(&mut c, ""), "");
+    assert!(c.run(&format!("RELEASE q {token}")).starts_with("-NOCLAIM"));
+    assert_eq!(ids(&mut c, ""), "a");
+}
+
+#[test]
+pub(crate) fn a_waiter_learns_of_every_outcome() {
+    for end in [
+        "QACK q TOKEN",
+        "QCOMPLETE q TOKEN 1",
+        "RELEASE q TOKEN FATAL",
+        "QJOB ABORT q a",
+        "DEL q",
+        "RENAME q r",
+        "FLUSHALL",
+        "SWAPDB 0 1",
+        "PEXPIRE q 1",
+    ] {
+        let mut c = cluster(&["QADD q x ID a", "QWAIT q 0 a"]);
+        let token = c.take("q").unwrap();
+        assert_eq!((c.run("QWAIT q 0 a missing"), c.served.len()), ("[missing]".to_owned(), 0));
+        c.run(&end.replace("TOKEN", &token));
+        c.pass(10);
+        assert_eq!(c.served, ["[a]"], "{end}");
+    }
+}
+
+#[test]
+pub(crate) fn a_transaction_and_its_acknowledgement_happen_together() {
+    for (shards, tag) in [(1, "{b}"), (3, "{b}"), (3, "{c}")] {
+        let mut c = super::cluster(8, shards);
+        for line in ["QADD {b}q x ID a", "QSET @full MAXLEN 1", "SET @text x", "SET @n 5"] {
+            c.run(&line.replace('@', tag));
+        }
+        let ack = format!("QACK {{b}}q {}", c.take("{b}q").unwrap());
+        let mut exec = |rest: &str| {
+            let rest = format!("{ack};INCR @n;QADD @full x;{rest}").replace('@', tag);
+            let reply = c.exec(&Vec::from_iter(rest.split(';')));
+            (
+                reply,
+                [
+                    c.job("{b}q", "a", "state"),
+                    c.read(&format!("GET {tag}n")),
+                    c.job(&format!("{tag}full"), "1", "state"),
+                ],
+            )
+        };
+        for (rest, error) in [
+            ("QADD @full y", "OVERLOADED"),
+            ("QADD @full y ID 1", "ERR this ID"),
+            ("LPUSH @text y;ATOMIC", "WRONGTYPE"),
+            ("ATOMIC;FCALL run 0 INCR,@n QADD,@full,y", "OVERLOADED"),
+            ("ATOMIC;FLUSHALL;RENAME @n @m", "ERR no such"),
+        ] {
+            let (reply, state) = exec(rest);
+            assert!(
+                reply.starts_with(&format!("-EXECABORT Transaction discarded because of: {error}")),
+                "{rest}: {reply}"
+            );
+            assert_eq!(state, ["taken", "5", "gone"], "{rest}");
+        }
+        assert_eq!(exec("ATOMIC;FCALL run 0 INCR,@n").1, ["gone", "7", "waiting"]);
+    }
+}
+
+#[test]
+fn version_7_is_unchanged() {
+    let mut c = Cluster::at_level(7, 1);
+    for line in [
+        "QADD q x TRIES 1",
+        "QADD q x WITHUID",
+        "QADD q x ID a CRON @daily",
+        "QPOP q 1 REQUEST r",
+        "QJOB ABORT q *",
+        "QSTART q 1",
+        "QWAIT q 1 a",
+    ] {
+        assert!(c.run(line).starts_with("-ERR"), "{line}");
+    }
+    assert_eq!(
+        [c.run("QADD q x"), c.run("QADD q x ID 1"), c.job("q", "quorate:job:1", "state")],
+        ["1", "1", "gone"]
+    );
+    c.level = 8;
+    c.run("PING");
+    assert_eq!(c.job("q", "quorate:job:1", "state"), "waiting");
+}
