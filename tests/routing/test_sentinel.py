@@ -79,7 +79,8 @@ def test_every_node_names_the_leader_and_tells_when_it_changes(cluster):
     other = next(node for node in others if node is not new)
     expected = {address(leader)[1]: "slave,s_down,disconnected", address(other)[1]: "slave"}
     eventually(lambda: flags() == expected, "clients are not sent to the one that is dead")
-    assert ask(new, "CKQUORUM", "mymaster").startswith("OK 2 usable Sentinels")
+    # After a long election, the node reports a quorum only when its next read has completed.
+    assert eventually(lambda: ask(new, "CKQUORUM", "mymaster"), "it has a quorum").startswith("OK 2 usable Sentinels")
 
 
 def test_its_name_roles_and_rights_are_settings(cluster):
