@@ -29,6 +29,8 @@ class Claim {
     phase = "prefetched";
     /** Whether the server is known to have counted the attempt. */
     isCounted;
+    /** The time at which the handler was called. */
+    started = 0;
 
     /** @param {Context} context @param {Delivery} delivery @param {number} requested The time at which QPOP was sent. */
     constructor(context, delivery, requested) {

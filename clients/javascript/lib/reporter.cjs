@@ -4,7 +4,7 @@ const { failureWords, reasonOf } = require("./outcomes.cjs");
 const { Outbox } = require("./outbox.cjs");
 const { asObject, isClosed, isError, isRefusal, isReply, isStaleToken, isTransportError, isUnsupported } = require("./protocol.cjs");
 const { Backoff } = require("./timing.cjs");
-const { execute, replay, supportsAtomic } = require("./transactions.cjs");
+const { WatchConflict, execute, replay, supportsAtomic } = require("./transactions.cjs");
 const { currentWatch, multiAfter, trackWatch } = require("./watch.cjs");
 
 /** @import { Claim } from "./claim.cjs" */
@@ -12,7 +12,7 @@ const { currentWatch, multiAfter, trackWatch } = require("./watch.cjs");
 /** @import { RecordedCommand } from "./transactions.cjs" */
 
 const newBackoff = () => new Backoff(50, 1000);
-/** A job whose transaction stays refused is delivered again after this time. */
+/** A job whose transaction stays refused, or has lost its WATCH, is delivered again after this time. */
 const REFUSED_DELAY_MS = 1000;
 /** During an outage, every job has the same error. The application gets one per interval. */
 const ERROR_INTERVAL_MS = 1000;
@@ -80,7 +80,10 @@ class Reporter {
     async complete(claim, result, commands) {
         // ioredis also sends commands again by itself, after it has reconnected.
         const epoch = this.#db["connectionEpoch"];
-        const watch = commands.length > 0 ? currentWatch(this.#db) : undefined;
+        const active = commands.length > 0 ? currentWatch(this.#db) : undefined;
+        // An earlier handler that has ended without a transaction leaves its WATCH on the connection.
+        const hasOlderWatch = active !== undefined && active.first < claim.started;
+        const watch = active && active.last >= claim.started ? active : undefined;
         // The acknowledgement comes last, because the commands may need the claim.
         let position = commands.length;
         for (let backoff, refusedSince, isAmbiguous = false; ; await (backoff ??= newBackoff()).pause()) {
@@ -90,9 +93,19 @@ class Reporter {
                 else await this.#commit([...commands.slice(0, position), [name, [this.#queue, ...args]], ...commands.slice(position)], watch);
                 return true;
             } catch (error) {
-                if (isStaleToken(error) && (isAmbiguous || epoch !== this.#db["connectionEpoch"])) return this.#hasCompleted(claim, error);
-                if (watch && isTransportError(error)) return this.#hasCompleted(claim, error);
-                if (watch || isScriptError(error, commands)) throw error;
+                if (isStaleToken(error) && (isAmbiguous || epoch !== this.#db["connectionEpoch"])) {
+                    // The stale token can also be that of a lock in the transaction.
+                    if (await this.#isHeld(claim)) throw error;
+                    return this.#hasCompleted(claim);
+                }
+                if (isScriptError(error, commands)) throw error;
+                if (hasOlderWatch && error instanceof WatchConflict) {
+                    if (watch) return this.#postpone(claim, error);
+                    continue;
+                }
+                // The release ends the claim, so a transaction that is still in flight takes effect before it or not at all.
+                if (watch && isTransportError(error)) return (await this.#isHeld(claim)) ? this.#postpone(claim, error) : this.#hasCompleted(claim);
+                if (watch) throw error;
                 // An acknowledgement before the last follow-up job in the same queue frees a place for it.
                 const followUp = commands.map(([name, [key]]) => /^(qadd|qsaga)$/i.test(name) && String(key) === this.#queue).lastIndexOf(true);
                 if (isReply(error, /^OVERLOADED/) && followUp >= 0 && followUp < position) {
@@ -103,10 +116,7 @@ class Reporter {
                 else if (!isRefusal(error)) throw error;
                 else if (commands.length > 0) {
                     const isOverdue = performance.now() - (refusedSince ??= performance.now()) >= this.#visibilityTimeout;
-                    if (this.state !== "running" || (isOverdue && claim.attempts < (claim.maxAttempts ?? 0))) {
-                        await this.release(claim, ["SILENT", "DELAY", REFUSED_DELAY_MS, "REASON", reasonOf(error)]);
-                        return false;
-                    }
+                    if (this.state !== "running" || (isOverdue && claim.attempts < (claim.maxAttempts ?? 0))) return this.#postpone(claim, error);
                 } else if (isReply(error, /^OOM/)) {
                     // The result is dropped. A queue that has filled the memory could otherwise never shrink.
                     result = undefined;
@@ -144,10 +154,19 @@ class Reporter {
         for (const [error] of await execute(replay(multiAfter(this.#db, watch), all))) if (error) this.#onError(error);
     }
 
-    /** Decides whether an acknowledgement whose reply was lost has taken effect. @param {Claim} claim @param {unknown} error */
-    async #hasCompleted(claim, error) {
-        // The stale token can also be that of a lock in the transaction.
-        if (await this.#retry(() => this.#extend(claim, false)).catch(() => false)) throw error;
+    /** Returns a job to its queue without using an attempt. @param {Claim} claim @param {unknown} error @returns {Promise<false>} */
+    async #postpone(claim, error) {
+        await this.release(claim, ["SILENT", "DELAY", REFUSED_DELAY_MS, "REASON", reasonOf(error)]);
+        return false;
+    }
+
+    /** @param {Claim} claim */
+    #isHeld(claim) {
+        return this.#retry(() => this.#extend(claim, false)).catch(() => false);
+    }
+
+    /** Decides whether an acknowledgement whose reply was lost has ended the claim. @param {Claim} claim */
+    async #hasCompleted(claim) {
         const job = asObject(await this.#retry(() => this.#db.call("QINFO", this.#queue, "ID", claim.uid)).catch(() => null));
         return !job || job.state === "done" || Boolean(job.schedule || job.step);
     }

@@ -11,6 +11,8 @@ const PROBE_INTERVAL_MS = 60_000;
 /** @type {WeakMap<Redis, { isSupported: boolean, expires: number }>} */
 const atomicSupport = new WeakMap();
 
+class WatchConflict extends Error {}
+
 /** @param {Redis} db */
 async function supportsAtomic(db) {
     const known = atomicSupport.get(db);
@@ -56,11 +58,12 @@ async function commit(transaction) {
 /** Executes a transaction. If it is aborted, throws the cause. @param {ChainableCommander} transaction */
 async function execute(transaction) {
     const replies = await transaction.exec().catch((error) => Promise.reject(error.previousErrors?.[0] ?? error));
-    if (replies === null) throw new Error("the transaction was aborted, because a watched key has changed");
+    if (replies === null) throw new WatchConflict("the transaction was aborted, because a watched key has changed");
     return replies;
 }
 
 exports.PROBE_INTERVAL_MS = PROBE_INTERVAL_MS;
+exports.WatchConflict = WatchConflict;
 exports.supportsAtomic = supportsAtomic;
 exports.startRecording = startRecording;
 exports.recorded = recorded;

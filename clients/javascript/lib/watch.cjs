@@ -3,7 +3,7 @@
 const { Command } = require("ioredis");
 
 /** @import { ChainableCommander, Redis } from "ioredis" */
-/** @typedef {{ socket?: unknown }} Watch The socket on which the first WATCH was sent. */
+/** @typedef {{ socket?: unknown, first: number, last: number }} Watch The socket of the first WATCH, and the times of the first and the last. */
 
 /** @type {WeakMap<Redis, Watch | undefined>} */
 const watches = new WeakMap();
@@ -14,10 +14,12 @@ function trackWatch(db) {
     watches.set(db, undefined);
     const { sendCommand } = db;
     db.sendCommand = (command, ...rest) => {
-        if (watches.get(db)) {
+        const current = watches.get(db);
+        if (current) {
             if (/^(exec|discard|unwatch|reset)$/i.test(command.name)) watches.set(db, undefined);
+            else if (/^watch$/i.test(command.name)) current.last = performance.now();
         } else if (/^watch$/i.test(command.name)) {
-            const [watch, { toWritable }] = [/** @type {Watch} */ ({}), command];
+            const [watch, { toWritable }] = [/** @type {Watch} */ ({ first: performance.now(), last: performance.now() }), command];
             watches.set(db, watch);
             command.toWritable = (socket) => {
                 watch.socket = db.stream;

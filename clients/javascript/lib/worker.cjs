@@ -333,7 +333,7 @@ class Worker {
     /** @param {Claim} claim @param {Child} [child] @returns {Promise<Result>} */
     async #callHandler(claim, child) {
         const limit = child?.timeLimits.get(claim.task) ?? this.#tasks.get(claim.task)?.timeLimit ?? this.#options.timeLimit;
-        const started = performance.now();
+        const started = (claim.started = performance.now());
         claim.phase = "running";
         if (!claim.isCounted) this.#lateStart ??= setTimeout(() => this.#countLongJobs(), SHORT_JOB_MS);
         try {

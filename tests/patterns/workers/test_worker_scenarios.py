@@ -147,6 +147,7 @@ def test_every_transaction_ends_its_only_attempt(app):
     failing = {
         "NOCLAIM": {"commands": [["EXTEND", f"{app.prefix}lock", 1, 0]]},
         "MAXLEN": {"commands": [follow_up], "watch": f"{app.prefix}key"},
+        "LOADING van": {"commands": [["EVAL", script, 0, "LOADING van"]], "watch": f"{app.prefix}key"},
         **{f"{code} truck": {"commands": [["EVAL", script, 0, f"{code} truck"]]} for code in ("UNKNOWN", "LOADING", "OVERLOADED", "TRYAGAIN")},
     }
     completing = {"token": {"commands": [["QPROGRESS", app.work, "TOKEN", 100]]}, "watch": {"watch": f"{app.prefix}key"}}
@@ -169,12 +170,16 @@ def test_a_job_frees_its_place_for_its_follow_up(app):
     assert (app.runs(), app.commits()) == (["a", "b"], {"a": 1, "b": 1})
 
 
-@pytest.mark.parametrize("breaks", ["before", "during"])
-def test_a_transaction_is_never_sent_without_its_watch(app, relay, breaks):
+@pytest.mark.parametrize("breaks", ["before", "during", "after"])
+def test_a_connection_that_breaks_after_watch_uses_no_attempt(app, relay, breaks):
+    if breaks == "before" and app.client != "node":
+        # A health check would reconnect without an error.
+        app.connect_to(relay.address, discover=False, health_check_interval=0.001)
     app.add("a", "execute", watch=f"{app.prefix}key", barrier="commit")
     app.worker("--queues", app.work)
     app.wait_event("a")
-    app.node.call("SET", f"{app.prefix}key", "changed")
+    if breaks != "after":
+        app.node.call("SET", f"{app.prefix}key", "changed")
     if breaks == "before":
         for link in list(relay.links):
             link.close()
@@ -183,9 +188,28 @@ def test_a_transaction_is_never_sent_without_its_watch(app, relay, breaks):
         relay.drop_replies(b"MULTI")
         app.open_barrier("commit")
         eventually(lambda: relay.count(b"\nEXEC\r"), "the worker has sent the transaction")
+        if breaks == "after":
+            app.finished("a")
         relay.restore()
-    app.finished("a", "dead")
-    assert (app.runs(), app.commits()) == (["a"], {})
+    # The first run must not commit if the key has changed.
+    assert (app.finished("a")["tries"], app.runs(), app.commits()) == (1, ["a"] if breaks == "after" else ["a", "a"], {"a": 1})
+
+
+def test_a_change_of_a_watched_key_fails_only_the_job_that_watches_it(app):
+    key = f"{app.prefix}key"
+    app.worker("--queues", app.work)
+    for job_id, data in {"plain": {}, "watching": {"watch": f"{key}2"}}.items():
+        app.add(f"before-{job_id}", "execute", watch=key, transaction=False)
+        app.finished(f"before-{job_id}")
+        app.node.call("INCR", key)
+        app.add(job_id, "execute", **data)
+        app.finished(job_id)
+    app.add("conflict", "execute", watch=key, barrier="commit")
+    app.wait_event("conflict")
+    app.node.call("INCR", key)
+    app.open_barrier("commit")
+    app.finished("conflict", "dead")
+    assert (app.runs().count("plain"), app.commits()) == (1, {"plain": 1, "watching": 1})
 
 
 def test_a_handler_that_blocks_beyond_its_time_limit_commits_nothing(app):

@@ -9,7 +9,7 @@ from typing import Any
 
 import redis
 
-from .protocol import RAW, Command, Line, is_unsupported
+from .protocol import RAW, Command, Line, is_unsupported, keep_watch
 from .runtime import Runtime
 
 # An upgrade or a new permission is noticed after this time.
@@ -77,6 +77,7 @@ class Transaction:
         commands.insert(len(commands) if position is None else position, (acknowledgement, {}))
         self.pipeline.command_stack = [(["ATOMIC"], {}), *commands] if is_atomic else commands
         self.pipeline.scripts = set(self._scripts)
+        keep_watch(self.pipeline)
         try:
             return list(await self._runtime.request(self.pipeline.execute(raise_on_error=raise_on_error)))
         finally:

@@ -18,7 +18,7 @@ async def commit(client: Client, job: BaseJob, result: bytes | None, transaction
     """Returns how to release the job, unless it has completed.
 
     The transaction is repeated through transport errors until the job is lost, and through backpressure for `patience` seconds.
-    After WATCH it is sent only once.
+    After WATCH it is sent only once, and a transport error returns the job, whose handler has to read again.
     """
     # The acknowledgement makes a second execution fail.
     transaction.pipeline.quorate_is_idempotent = True
@@ -36,6 +36,9 @@ async def commit(client: Client, job: BaseJob, result: bytes | None, transaction
                 if is_stale_token(renewal):
                     log.info("job %s of %s is already acknowledged, or no longer claimed by this worker", job.id, job.queue)
                     break
+                # The release ends the claim, so a transaction that is still in flight takes effect before it or not at all.
+                if _has_lost_watch(error) or is_transport_error(error) and not _is_script_error(error, transaction):
+                    return Failure.postponed(str(error))
                 if not (transaction.is_repeatable and is_transport_error(renewal)):
                     return Failure.of(error)
             elif _is_script_error(error, transaction) or not (is_backpressure(error) or is_transport_error(error)):
@@ -49,6 +52,11 @@ async def commit(client: Client, job: BaseJob, result: bytes | None, transaction
             log.warning("could not commit job %s of %s, and will try again: %s", job.id, job.queue, error)
         await client.runtime.sleep(next(waits))
     return RETURNED
+
+
+def _has_lost_watch(error: Exception) -> bool:
+    """redis-py raises WatchError both for a changed key and for a broken connection."""
+    return isinstance(error, redis.WatchError) and "while watching" in str(error)
 
 
 def _is_script_error(error: Exception, transaction: Transaction) -> bool:

@@ -102,6 +102,12 @@ def is_unsupported(error: object) -> bool:
     return error_code(error) in ("ERR", "NOPERM")
 
 
+def keep_watch(pipeline: Any) -> None:
+    """Skips the health check before the next request after WATCH. It would replace a broken connection, and lose the WATCH silently."""
+    if pipeline.watching and pipeline.connection:
+        pipeline.connection.next_health_check = math.inf
+
+
 def block_ms(db: Any, seconds: float = math.inf) -> int:
     """The BLOCK time of one command of a wait. It is well below the client's socket timeout, and never 0, which would mean no limit."""
     socket_timeout = db.get_connection_kwargs().get("socket_timeout") or math.inf

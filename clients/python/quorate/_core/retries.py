@@ -10,7 +10,7 @@ import redis
 
 from .._process.fork import on_fork
 from .blocking import allow_blocking
-from .protocol import Command, name_of, words
+from .protocol import Command, keep_watch, name_of, words
 from .runtime import Runtime
 from .sessions import CHANGES_CONNECTION, CHANGES_USER, Batches, Call, Kind, Sessions, kinds_of, one_caller_first
 
@@ -109,10 +109,12 @@ class NumberedPipeline:
 
     def _send_command_parse_response(self, conn: Any, command_name: Any, *args: Any, **options: Any) -> Any:
         """Sends a command between WATCH and MULTI."""
+        keep_watch(self)
         waiting = allow_blocking(self._runtime, self, conn, [(name_of(args), args)])
         return self._base._send_command_parse_response(waiting, command_name, *args, **options)
 
     def _execute_transaction(self, connection: Any, commands: Any, raise_on_error: bool) -> Any:
+        keep_watch(self)
         if not self._batches.is_numbered:
             return self._base._execute_transaction(connection, commands, raise_on_error)
 
