@@ -9,6 +9,10 @@ use quorate_env::Instant;
 const OUTAGE_MIN: Duration = Duration::from_secs(1);
 /// After an outage, workers get as long as it has lasted to renew their claims, up to this limit.
 const GRACE_MAX: Duration = Duration::from_secs(10);
+/// The grace period once consecutive ones have given workers [`GRACE_PERIODS_MAX`] times as long. Otherwise no claim would ever expire on a
+/// node that stalls regularly.
+const GRACE_MIN: Duration = Duration::from_millis(500);
+const GRACE_PERIODS_MAX: u32 = 3;
 
 /// When the read index of the last completed read was requested. The completion time would prove less, because the leader may have been
 /// gone by then.
@@ -21,6 +25,8 @@ pub(crate) struct ReadFreshness {
     usual_gap: AtomicU64,
     /// The end of the grace period after the last outage.
     grace_end: AtomicU64,
+    /// The time between outages since a grace period last ended, in nanoseconds.
+    grace_used: AtomicU64,
 }
 
 impl ReadFreshness {
@@ -45,10 +51,20 @@ impl ReadFreshness {
 
     /// Records a completed read whose read index was requested at `asked`.
     pub(crate) fn record(&self, asked: Instant) {
+        self.record_at(asked, Instant::now);
+    }
+
+    fn record_at(&self, asked: Instant, now: impl FnOnce() -> Instant) {
         let previous = self.asked.fetch_max(asked.as_nanos(), Ordering::Relaxed);
         let gap = Duration::from_nanos(asked.as_nanos().saturating_sub(previous));
         if previous > 0 && self.is_outage(gap) {
-            self.grace_end.fetch_max((Instant::now() + gap.min(GRACE_MAX)).as_nanos(), Ordering::Relaxed);
+            let (full, used) = (gap.min(GRACE_MAX), self.grace_used.load(Ordering::Relaxed));
+            let grace = if Duration::from_nanos(used) < full * GRACE_PERIODS_MAX { full } else { GRACE_MIN };
+            self.grace_end.fetch_max((now() + grace).as_nanos(), Ordering::Relaxed);
+        } else if asked.as_nanos() < self.grace_end.load(Ordering::Relaxed) {
+            self.grace_used.fetch_add(gap.as_nanos() as u64, Ordering::Relaxed);
+        } else {
+            self.grace_used.store(0, Ordering::Relaxed);
         }
     }
 
@@ -70,5 +86,24 @@ impl ReadFreshness {
     pub(crate) fn age(&self) -> Option<Duration> {
         let asked = self.asked.load(Ordering::Relaxed);
         (asked > 0).then(|| Instant::from_nanos(asked).elapsed())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn regular_stalls_do_not_extend_the_grace_period_for_ever() {
+        let freshness = ReadFreshness::default();
+        // In every 3 s, reads complete for 1.4 s.
+        let grace_ends = [1, 2, 3, 4, 5, 6, 7].map(|round: u64| {
+            for step in 0..=14 {
+                let now = Instant::from_nanos((round * 30 + step) * 100_000_000);
+                freshness.record_at(now, || now);
+            }
+            freshness.grace_end.load(Ordering::Relaxed) / 1_000_000
+        });
+        assert_eq!(grace_ends, [0, 7600, 10_600, 13_600, 16_600, 18_500, 22_600]);
     }
 }
