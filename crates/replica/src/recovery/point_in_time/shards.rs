@@ -318,12 +318,21 @@ impl ClusterReplay {
     /// with that shard.
     pub(crate) fn partial_transactions(&self) -> Vec<(TxnId, usize)> {
         let state = |shard: u64| self.replays.get(shard as usize).map(Replay::keyspace);
+        let is_past_horizon = |shard: u64| {
+            !self.lost.contains(&shard)
+                && self
+                    .replays
+                    .get(shard as usize)
+                    .is_some_and(|replay| replay.keyspace.index() >= replay.horizon)
+        };
         let mut doubts = Vec::new();
         for (shard, here) in self.states().enumerate() {
             for (tid, coordinator) in here.stale_locks(self.others_base_ms(shard) + 1) {
                 let is_known = state(coordinator).is_some_and(|there| {
                     there.commit_record(tid).is_some()
                         || coordinator != shard as u64 && there.is_locked_by(tid)
+                        // If a snapshot had its commit, the commit record would exist by now, or this lock would be gone.
+                        || is_past_horizon(coordinator) && is_past_horizon(shard as u64)
                         // Log 0 commits a shared lock without having one itself. Its snapshot is from before any such commit.
                         || here.shared_since(tid).is_some_and(|ms| self.replays[0].base_ms < ms)
                 });

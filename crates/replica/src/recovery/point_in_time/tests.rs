@@ -227,3 +227,19 @@ fn a_snapshot_ahead_of_another_log_is_reported_as_partial() {
     assert_eq!(shards.replays[0].keyspace.keys_of_txn(tid), [b"0:0"]);
     assert_eq!(partial_transactions(&shards.merge().unwrap()), [0]);
 }
+
+#[test]
+fn the_time_of_a_backup_is_restorable_while_a_transaction_takes_its_locks() {
+    // The first transaction is complete. The second has its lock in shard 1, and none yet in its coordinator shard.
+    let history = History::new(&mut |_| 0, false);
+    let keys_with = |unapplied: usize| {
+        let base = |shard: usize| Base {
+            horizon: (history.moments[9].0[shard] + unapplied) as u64,
+            ..history.base(shard, 9, 20)
+        };
+        let mut shards = ClusterReplay::from_bases((0..SHARDS).map(base).collect(), None);
+        let outcome = shards.replay_to(RecoveryTarget::Time(1004)).unwrap();
+        (outcome == ReplayOutcome::Reached).then(|| shards.merge().unwrap().keys())
+    };
+    assert_eq!([keys_with(0), keys_with(1)], [Some(KEYS), None]);
+}
