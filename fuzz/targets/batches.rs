@@ -35,6 +35,7 @@ fn header(gateway_seq: u64) -> Header {
         gateway_seq,
         memory_short: false,
         few_replicas: false,
+        in_outage: false,
         synced: false,
     }
 }

@@ -136,6 +136,7 @@ impl Replicas {
             gateway_seq: self.seed,
             memory_short: false,
             few_replicas: false,
+            in_outage: false,
             synced: false,
         });
         let index = self.gateway.index() + 1;

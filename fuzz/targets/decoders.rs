@@ -52,6 +52,7 @@ fn apply(keyspace: &mut Keyspace, args: &[&[u8]], host: &mut dyn Host) {
         gateway_seq: index,
         memory_short: false,
         few_replicas: false,
+        in_outage: false,
         synced: false,
     };
     let mut batch = BatchBuilder::new();

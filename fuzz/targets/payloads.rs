@@ -19,7 +19,12 @@ const VERSION: u16 = 11;
 const SUM: Crc<u64> = Crc::<u64>::new(&CRC_64_REDIS);
 
 /// Commands that exercise a value of any type.
-const USES: [&[&[u8]]; 20] = [
+const USES: [&[&[u8]]; 25] = [
+    &[b"JSON.DEL", b"key", b"$..[0]"],
+    &[b"BF.MADD", b"key", b"a", b"b", b"c"],
+    &[b"CF.INSERT", b"key", b"ITEMS", b"a", b"a", b"a"],
+    &[b"CF.DEL", b"key", b"a"],
+    &[b"CF.COMPACT", b"key"],
     &[b"OBJECT", b"ENCODING", b"key"],
     &[b"GETRANGE", b"key", b"0", b"-1"],
     &[b"LRANGE", b"key", b"0", b"-1"],
@@ -78,6 +83,7 @@ impl Pair {
             gateway_seq: index,
             memory_short: false,
             few_replicas: false,
+            in_outage: false,
             synced: false,
         };
         let mut batch = BatchBuilder::new();
@@ -126,7 +132,10 @@ fn seed_corpus() -> Vec<Vec<u8>> {
         many(b"HSET", true, true),
         many(b"ZADD", true, true),
     ];
-    let small: [&[&[u8]]; 11] = [
+    let small: [&[&[u8]]; 14] = [
+        &[b"JSON.SET", b"key", b"$", br#"{"a":[1,2.5,"b",null]}"#],
+        &[b"BF.INSERT", b"key", b"CAPACITY", b"1", b"ITEMS", b"x", b"y"],
+        &[b"CF.INSERT", b"key", b"CAPACITY", b"4", b"ITEMS", b"x", b"x", b"x", b"x", b"x"],
         &[b"SET", b"key", b"some text"],
         &[b"SET", b"key", b"12345"],
         &[b"SET", b"key", &long],

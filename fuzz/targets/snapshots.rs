@@ -36,6 +36,7 @@ fn apply(keyspace: &mut Keyspace, time_ms: u64, lines: &[&str]) {
         gateway_seq,
         memory_short: false,
         few_replicas: false,
+        in_outage: false,
         synced: false,
     };
     let index = keyspace.index() + 1;

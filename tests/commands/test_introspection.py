@@ -456,7 +456,8 @@ def test_what_does_not_exist_says_so(node):
             assert c.call(word, "NO", "one") == "OK"
             assert "MIGRATE" in refused(c, word, "127.0.0.1", 6379)
         assert "requires connected replicas" in refused(c, "FAILOVER")
-        assert c.call("MODULE", "LIST") == []
+        modules = c.call("MODULE", "LIST")
+        assert sorted(module[1] for module in modules) == [b"ReJSON", b"bf"] and c.call("HELLO")[-2:] == [b"modules", modules]
         assert "no modules" in refused(c, "MODULE", "LOAD", "/x.so")
         assert b"Quorate ver. " in c.call("LOLWUT") and b"3 of 4 agree" in c.call("LOLWUT", "VERSION", 5, 4)
         assert c.call("MEMORY", "PURGE") == "OK"

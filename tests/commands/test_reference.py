@@ -43,6 +43,8 @@ def test_every_command_that_redis_lacks_has_an_entry(connection, redis):
     in_help = {f"QUORATE {line.split()[0]}" for line in connection.call("QUORATE", "HELP")[1:] if not line.startswith(" ")}
     assert "QUORATE STATUS" in in_help
     own = (commands(connection) | in_help) - commands(redis) - {"QUORATE"}
+    # Redis 8.8 has these in modules, which the installed package lacks.
+    own = {name for name in own if not name.startswith(("JSON.", "BF.", "CF."))}
     assert "LOCK" in own
     entries = {name for heading in re.findall(r"^### (.+)$", PAGE, re.MULTILINE) for name in heading.split(", ")}
     assert not own - entries, "these commands need a ### heading in docs/reference/quorate-commands.md"

@@ -12,7 +12,7 @@ DIFFERENCES = {
     "scan": "SCAN promises no order; with a COUNT above the number of keys the whole set is in one answer",
     "member": "RANDOMKEY picks at random: only whether there is a key is the same",
     "encoding": "OBJECT ENCODING of lists: 7.2 has listpack for small ones, 7.0 only quicklist",
-    "hello": "HELLO tells version, id and role of the server; its shape and the protocol are the same",
+    "hello": "HELLO tells version, id, role and modules of the server; its shape and the protocol are the same",
     "id": "CLIENT ID is the server's own",
     "refcount": "OBJECT REFCOUNT of small integers is 2147483647 in Redis, which shares those objects",
     "idle": "OBJECT IDLETIME is the server's own clock",
@@ -271,7 +271,7 @@ def same(mode, a, b, apart=5):
     if mode == "encoding":
         return {a.value, b.value} == {b"quicklist", b"listpack"}
     if mode == "hello":
-        hidden = {b"version", b"id", b"role"}
+        hidden = {b"version", b"id", b"role", b"modules"}
         return a.kind == b.kind and _pairs(a, hidden) == _pairs(b, hidden)
     if mode in ("id", "refcount", "idle"):
         return a.kind == b.kind == b":"

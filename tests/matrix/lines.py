@@ -22,6 +22,9 @@ TYPES = {
         ["XGROUP", "CREATE", "@", "a", "0"],
         ["XREADGROUP", "GROUP", "a", "a", "COUNT", 1, "STREAMS", "@", ">"],
     ],
+    "json": [["JSON.SET", "@", "$", '{"a":[1,2,"x"],"n":2,"s":"text","t":true,"o":{"n":1.5}}']],
+    "bf": [["BF.MADD", "@", "a", "1"]],
+    "cf": [["CF.INSERT", "@", "CAPACITY", 64, "ITEMS", "a", "a", "1"]],
     "lock": [["LOCK", "@", DAY_MS]],
     "queue": [["QADD", "@", "a", "ID", "a"]],
 }
@@ -45,6 +48,7 @@ LIMITS = [
     (lambda n: ["QSET", "@", "RATE", n, 1000], 2**32 - 1),
     (lambda n: ["QSET", "@", "GROUPRATE", 1, n], 366 * DAY_MS),
     (lambda n: ["QSET", "@", "LIMIT", n], 2**32 - 1),
+    (lambda n: ["JSON.SET", "@", "$", "[" * n + "]" * n], 128),
     (lambda n: ["GETBIT", "@", n], 2**32 - 1),
     (lambda n: ["BITFIELD", "@", "GET", f"i{n}", 0], 64),
     (lambda n: ["BITFIELD", "@", "GET", f"u{n}", 0], 63),
@@ -56,6 +60,20 @@ LIMITS = [
 ]
 # Beyond a limit whose last allowed value would take 512 MiB.
 BEYOND = [["SETRANGE", "@", 512 * MIB, "x"], ["SETBIT", "@", 2**32, 1], ["BITFIELD", "@", "SET", "u8", 2**32, 1]]
+BEYOND += [["BF.RESERVE", "@", "0.000001", 2**30], ["CF.RESERVE", "@", 2**30]]
+
+# A line that succeeds for each command of these types, by the type of its keys. Chance finds no valid chunk of a filter.
+VALID = {
+    "json": """JSON.SET @ $.o.new [1] NX|JSON.GET @ $..n .s|JSON.MGET @ @ $.n|JSON.MSET @ $.n 5 @ $.s 6|JSON.MERGE @ $ {"n":null}
+        |JSON.DEL @ $.a[0]|JSON.FORGET @|JSON.CLEAR @ $.*|JSON.TYPE @ $.*|JSON.TOGGLE @ $.t|JSON.NUMINCRBY @ $..n 1|JSON.NUMMULTBY @ .n 3
+        |JSON.STRAPPEND @ $.s "s"|JSON.STRLEN @ $.s|JSON.ARRAPPEND @ $.a 3 4|JSON.ARRINDEX @ $.a 2|JSON.ARRINSERT @ $.a 1 null
+        |JSON.ARRLEN @ .a|JSON.ARRPOP @ $.a|JSON.ARRTRIM @ $.a 1 1|JSON.OBJKEYS @|JSON.OBJLEN @ $.o|JSON.RESP @|JSON.DEBUG MEMORY @""",
+    "bf": """BF.ADD @ b|BF.MADD @ a b|BF.INSERT @ NOCREATE ITEMS b|BF.EXISTS @ a|BF.MEXISTS @ a b|BF.CARD @|BF.INFO @|BF.SCANDUMP @ 1
+        |BF.LOADCHUNK @ 9 abcdefgh""",
+    "cf": """CF.ADD @ a|CF.ADDNX @ b|CF.INSERT @ ITEMS a b|CF.INSERTNX @ ITEMS a b|CF.DEL @ a|CF.COUNT @ a|CF.EXISTS @ a|CF.MEXISTS @ a b
+        |CF.COMPACT @|CF.INFO @|CF.SCANDUMP @ 1|CF.LOADCHUNK @ 9 abcdefgh""",
+    "missing": "JSON.SET @ $ {}|BF.RESERVE @ 0.01 10|BF.ADD @ a|CF.RESERVE @ 16|CF.ADD @ a",
+}
 
 EDGES = [-1, 0, 2**32, 2**63 - 1, -(2**63), 2**63]
 # Arguments that the table can only call strings.
@@ -69,6 +87,9 @@ WORDS = {
     "encoding": ["u8", "i4"],
     "threshold": ["1", "2-0"],
     "script": ["return #KEYS"],
+    "path": ["$", "$.*", "$.*", "$..n", "$.a", ".a", "$.new"],
+    "json": ["1", '"x"', '"x"', '{"n":null,"b":[true]}'],
+    "number": ["1", "2", "1.5"],
     "cron": ["0 0 1 1 *"],
     "zone": ["Europe/Berlin", "a"],
 }
@@ -135,7 +156,7 @@ def value_of(name, kind, token, rng, repeats):
         return "@"
     if token == ["BLOCK"] or name == "timeout":
         return 1 if kind == "integer" else "0.001"
-    if name.startswith("num"):
+    if name.startswith("num") and name != "number":
         return repeats
     if kind == "unix-time":
         return rng.choice([1, FAR_MS if "milli" in name or "PX" in "".join(token) else FAR_MS // 1000])
@@ -143,6 +164,8 @@ def value_of(name, kind, token, rng, repeats):
         return rng.choice([DAY_MS, DAY_MS, DAY_MS, -1, 2**63 - 1])
     if kind == "integer":
         return rng.choice(EDGES if rng.random() < 0.25 else [0, 1, 1, 2])
+    if name.startswith("error") and kind == "double":
+        return rng.choice(["0.01", "0.01", "0.1", "1"])
     if kind == "double":
         return rng.choice(["1", "1.5", "2", "-inf", "nan", "1e308"] if rng.random() < 0.25 else ["1", "2"])
     return rng.choice(WORDS.get(name, ["a", "a", "b", "1"]))

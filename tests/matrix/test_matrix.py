@@ -10,7 +10,7 @@ import re
 from dataclasses import dataclass
 
 import pytest
-from lines import BEYOND, LIMITS, MIB, TYPES, commands, generate
+from lines import BEYOND, LIMITS, MIB, TYPES, VALID, commands, generate
 from paths import DONE, LIBRARY, PATHS, Client
 from resp_client import ErrorReply
 from test_proxy import start_proxy  # noqa: F401
@@ -161,6 +161,7 @@ def keyed_cases(matrix, rng, share):
     for command, user in itertools.product(matrix.commands, ["full", "limited"]):
         if command.has_keys and command.name not in NOT_WITH_KEYS:
             own = {"bitmap": "string", "generic": "queue" if command.name[0] == "q" else "list"}.get(command.group, command.group)
+            own = command.name.split(".")[0] if own == "module" else own
             kinds = [own if own in TYPES else "string"] + [kind for kind in TYPES if rng.random() < share]
             cases += [case_of(command, generate(command, rng), user, kind, rng) for kind in kinds]
     return cases
@@ -174,6 +175,21 @@ def check_keyed_commands(matrix, rng, share):
     for case, reply in zip(cases, replies, strict=True):
         if any(area == "secret" for area, _ in case.keys) and case.name != "spublish":
             assert isinstance(reply, Error), f"{case} has used a foreign key"
+
+
+def valid_cases(matrix):
+    named, cases = {command.name: command for command in matrix.commands}, []
+    for kind, text in VALID.items():
+        for line in map(str.split, text.split("|")):
+            command = named.get(line[0].lower()) or named["|".join(line[:2]).lower()]
+            cases.append(Case(command.name, command.flags, line, "full", [("app", kind)] * line.count("@"), is_exact=True))
+    assert {case.name for case in cases} == {command.name for command in matrix.commands if command.group == "module" and command.has_keys}
+    return cases
+
+
+def check_valid_lines(matrix):
+    cases = valid_cases(matrix)
+    assert [(case.line, reply) for case, reply in zip(cases, matrix.run(cases), strict=True) if isinstance(reply, Error)] == []
 
 
 def check_limits(matrix):
@@ -246,6 +262,7 @@ def test_every_path_behaves_as_the_direct_one(make_cluster, start_proxy, long, n
     check_forbidden_commands(matrix, rng)
     # Over four shards every transaction takes several round trips.
     check_keyed_commands(matrix, rng, share=1 if long or shards == 1 else 0.1)
+    check_valid_lines(matrix)
     check_limits(matrix)
     check_large_blocking_commands(matrix, rng)
     cluster.assert_digests_equal()
@@ -258,7 +275,7 @@ def test_every_command_goes_through_the_history_and_to_the_standby(make_cluster)
     cluster = make_cluster(["appendfsync=everysec", "enable-debug-command=yes", "write-timeout=60000", "history-keep=600"])
     (east,), _ = start_regions(cluster, 1)
     matrix = Matrix(cluster, None)
-    cases = [case for case in keyed_cases(matrix, random.Random(SEED), share=0.2) if case.user == "full"]
+    cases = [case for case in keyed_cases(matrix, random.Random(SEED), share=0.2) if case.user == "full"] + valid_cases(matrix)
     for case in cases:
         case.number = next(matrix.numbers)
     keys = [(name, kind) for case in cases for name, (_, kind) in zip(case.key_names(0), case.keys, strict=True)]

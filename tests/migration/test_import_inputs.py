@@ -135,7 +135,7 @@ def test_only_the_last_file_may_be_truncated(node, tmp_path):
 
 
 def test_an_aof_with_a_failing_command_is_refused_before_the_first_write(node, tmp_path):
-    for line, reason in [("JSON.SET j $ 1", "the command JSON.SET"), ("SET j 1 SOMEDAY", "syntax error"), ("CONFIG SET port 1", "the command CONFIG")]:
+    for line, reason in [("TS.ADD j 1 1", "the command TS.ADD"), ("SET j 1 SOMEDAY", "syntax error"), ("CONFIG SET port 1", "the command CONFIG")]:
         file = written(tmp_path / "a.aof", aof("SET a 1", line, "SET b 1"))
         output = refusal(node, file)
         assert reason in output and f"at offset {len(aof('SET a 1'))}" in output

@@ -1,5 +1,6 @@
 """The console in a real browser: the whole cluster from one node, charts, queues, keys, and what each user may see and do."""
 
+import json
 import re
 
 import pytest
@@ -202,6 +203,27 @@ def test_a_value_is_shown_in_pages(make_cluster, browser):
     assert "Next page" not in browser.sees("#key", "item149")
     browser.do("click", "#key .previous")
     browser.sees("#key", "item99")
+
+
+def test_documents_and_filters_are_found_by_type_and_shown_as_text(make_cluster, browser):
+    node = make_cluster().start(1).nodes[0]
+    node.call("JSON.SET", "document", "$", json.dumps({MARKUP: MARKUP, "id": 2**64 - 1}))
+    node.call("BF.RESERVE", "bloom", 0.01, 4321, "NONSCALING")
+    node.call("CF.ADD", "cuckoo", "a")
+    browser.open(node, "keys")
+    for kind, name, texts in [
+        ("ReJSON-RL", "JSON", ["<b>Ж</b>", f'"id": {2**64 - 1}']),
+        ("MBbloom--", "Bloom filter", ["Capacity 4321", "Expansion rate none"]),
+        ("MBbloomCF", "cuckoo filter", ["Number of items inserted 1"]),
+    ]:
+        browser.do("select", "#key-type", kind)
+        browser.do("click", "#search button")
+        browser.sees("#key-list", name)
+        assert browser.texts("#keys-note") == ["1 key"]
+        browser.do("click", "#key-list button")
+        browser.sees("#key", *texts)
+        assert_no_markup(browser)
+        browser.assert_fits()
 
 
 def test_another_site_cannot_act_and_new_fields_are_shown(make_cluster, browser):

@@ -212,3 +212,28 @@ def test_long_elements_and_names_are_truncated(make_cluster):
     assert ask(node, "jobs?name=queue&state=waiting")[1]["jobs"][0]["cut"] == {"job": 300_000}
     listed = ask(node, "keys")[1]["keys"]
     assert [(key["name"], key["cut"], key["id"]) for key in listed if key["type"] != key["name"]] == [(long[:341], 300_000, None)]
+
+
+def test_a_document_is_indented_and_a_large_one_is_read_in_part(make_cluster):
+    node = make_cluster().start(1).nodes[0]
+
+    def pretty(value):
+        return json.dumps(value, indent=2, ensure_ascii=False)
+
+    def shown(value):
+        node.call("JSON.SET", "d", "$", json.dumps(value), timeout=60)
+        status, found = ask(node, "key?name=d")
+        assert status == 200 and len(found["value"]) < 140_000, found
+        return found["value"], found["is_cut"]
+
+    name = 'Ж",:[{\\\n'
+    for value in ({"z": [1, {}, [], [None]], "1": 2**64 - 1, name: name}, [], "", 0.1):
+        assert shown(value) == (pretty(value), False)
+    deep = json.loads("[" * 100 + "0," * 5000 + "0" + "]" * 100)
+    for value in (["Ж" * 20_000], deep, {"a": 1, name: [{"id": n, "text": "x" * 50} for n in range(10_000)]}):
+        text, is_cut = shown(value)
+        assert is_cut and len(text) > 5000 and pretty(value).startswith(text.removesuffix("…"))
+    text, is_cut = shown({"long": "x" * 10**6, "wide": {f"member{n}": n for n in range(30_000)}, "last": 1})
+    assert is_cut and "a string of 1000000 bytes" in text and "an object with 30000 members" in text and '"last": 1' in text
+    node.call("ACL", "SETUSER", "plain", "on", ">word", "~*", "+@all", "-@json")
+    assert ask(node, "key?name=d", "plain:word")[0] == 403

@@ -370,3 +370,24 @@ def test_requests_that_cannot_write_take_no_entry_in_any_region(region):
                 assert [connection.pipeline(request)[-1] for _ in range(100)] == [[b"v"]] * 100
                 assert east.digest()[0] + west.digest()[0] - before <= 50
         refused(connection, "CROSSREGION", "EVAL", script, 0, "home:k")
+
+
+def test_documents_and_filters_merge_after_a_partition(region):
+    east, west = region("east"), region("west")
+    group(east, west)
+    refused(west, "^NOHOME", "CF.ADD", "seen", "a")
+    assert west.call("CF.ADD", "home:seen", "a") == 1
+    east.call("JSON.SET", "cart", "$", '{"views":0}')
+    merge(east, west)
+    for node in (east, west):
+        node.link.cut()
+    for node, name in ((east, "east"), (west, "west")):
+        node.call("JSON.SET", "cart", f"$.{name}", "1")
+        node.call("JSON.NUMINCRBY", "cart", "$.views", 1)
+        node.call("BF.INSERT", "visitors", "CAPACITY", 1, "NONSCALING", "ITEMS", name)
+    for node in (east, west):
+        node.link.heal()
+    merge(east, west)
+    for node in (east, west):
+        assert node.call("JSON.GET", "cart", "$.*") == b"[2,1,1]"
+        assert node.call("BF.MEXISTS", "visitors", "east", "west") == [1, 1]

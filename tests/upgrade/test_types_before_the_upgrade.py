@@ -4,7 +4,7 @@ import os
 
 import pytest
 from cluster import eventually
-from resp_client import ErrorReply
+from resp_client import ErrorReply, encode
 from transfer import addr, quorate, send
 
 
@@ -39,3 +39,14 @@ def test_migrate_and_key_restore_at_level_6(node, make_cluster, tmp_path):
     eventually(lambda: node.call("QUORATE", "UPGRADE", "NOW"), "the level is raised")
     assert "1 restored, 1 exist" in quorate(*restore, addr(node))
     assert node.call("QPOP", "jobs", 1000)[0][2] == b"mail"
+
+
+def test_documents_are_imported_only_after_the_upgrade(node, tmp_path):
+    file = tmp_path / "a.aof"
+    file.write_bytes(encode("JSON.SET", "document", "$", 1) + encode("SET", "plain", 1))
+    load = ("import", file, "--into", addr(node), "--merge")
+    assert "below cluster version 8" in quorate(*load, ends_with=1) and node.call("DBSIZE") == 0
+    assert "below cluster version 8" in quorate(*load, "--skip-unsupported") and node.call("KEYS", "*") == [b"plain"]
+    eventually(lambda: node.call("QUORATE", "UPGRADE", "NOW"), "the level is raised")
+    quorate(*load)
+    assert node.call("JSON.GET", "document") == b"1"

@@ -507,7 +507,11 @@ fn renames_apply_in_order() {
 #[test]
 fn a_user_gets_no_permission_that_its_line_denies() {
     for (given, used, named) in [
-        ("~* alldbs +@all -@array -vadd -json.set -keys", "~* +@all -keys", "alldbs -@array -vadd -json.set"),
+        (
+            "~* alldbs +@all -@array -vadd -ts.add -json.set",
+            "~* +@all -json.set",
+            "alldbs -@array -vadd -ts.add",
+        ),
         ("~* db=1,2 +@all", "~* +@all -@all", "db=1,2 cannot be enforced"),
         ("resetdbs +get (~a alldbs +set)", "+get (~a +set) -@all", "resetdbs cannot be enforced"),
         ("+get (~a DB=3 +set)", "+get (~a +set -@all)", "db=3 cannot be enforced"),

@@ -4,7 +4,10 @@ use std::borrow::Cow;
 
 use crate::encodings::EncodingRules;
 use crate::member_ttl::MemberTtlBuilder;
+use crate::types::bloom::Bloom;
+use crate::types::cuckoo::Cuckoo;
 use crate::types::hash::Hash;
+use crate::types::json::Document;
 use crate::types::list::List;
 use crate::types::queue::QueueBuilder;
 use crate::types::set::Set;
@@ -61,6 +64,12 @@ pub mod kind {
     pub const HASH_WITH_TTLS: u8 = 9;
     /// A sorted set with member TTLs.
     pub const SORTED_SET_WITH_TTLS: u8 = 10;
+    /// A JSON document.
+    pub const JSON: u8 = 11;
+    /// A Bloom filter.
+    pub const BLOOM: u8 = 12;
+    /// A cuckoo filter.
+    pub const CUCKOO: u8 = 13;
 }
 
 /// Returns the builder for a type tag, or `None` for a string, a lock or an unknown tag.
@@ -75,6 +84,9 @@ pub fn builder(kind: u8, rules: &EncodingRules) -> Option<Box<dyn Builder>> {
         kind::SET_WITH_TTLS => MemberTtlBuilder::wrap(Set::builder(rules), rules),
         kind::HASH_WITH_TTLS => MemberTtlBuilder::wrap(Hash::builder(rules), rules),
         kind::SORTED_SET_WITH_TTLS => MemberTtlBuilder::wrap(SortedSet::builder(rules), rules),
+        kind::JSON => Document::builder(),
+        kind::BLOOM => Bloom::builder(),
+        kind::CUCKOO => Cuckoo::builder(),
         _ => return None,
     })
 }

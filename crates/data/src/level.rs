@@ -100,6 +100,8 @@ pub struct Behaviour {
     /// Jobs have UIDs, task names, their own limits and traces. Claims can be repeated and started, results stay for dependents, and
     /// transactions can roll back.
     pub identifies_jobs: bool,
+    /// JSON documents, Bloom filters and cuckoo filters exist, with their payloads, modules and ACL categories.
+    pub has_module_types: bool,
 }
 
 impl Behaviour {
@@ -150,6 +152,7 @@ impl Behaviour {
             classifies_all_jobs: eight,
             follows_merge_rules: eight,
             identifies_jobs: eight,
+            has_module_types: eight,
         }
     }
 }

@@ -3,7 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`value`] | the value of a key |
-//! | [`types`] | strings, lists, sets, hashes, sorted sets, streams, HyperLogLogs, locks and job queues |
+//! | [`types`] | strings, lists, sets, hashes, sorted sets, streams, HyperLogLogs, JSON documents, filters, locks and job queues |
 //! | [`encodings`] | the settings that select an encoding |
 //! | [`collection`] | snapshot serialization of aggregate values |
 //! | [`member_ttl`] | TTLs of hash fields and of set and sorted set members |

@@ -2,7 +2,7 @@
 //!
 //! A payload consists of a type byte, the value, the RDB version (2 bytes) and a CRC-64 of all preceding bytes. The last two are
 //! little-endian. The writer uses the Redis 7.2 encoding that is closest to the in-memory one. The reader accepts all encodings since Redis
-//! 2.6, except zipmaps (which Redis stopped writing in 2.6), modules, and types that Quorate does not have.
+//! 2.6, except zipmaps (which Redis stopped writing in 2.6) and types that Quorate does not have.
 //!
 //! Values with member TTLs and streams with idempotent producers are written with an RDB version that supports them. Values that no Redis
 //! supports get a Quorate-specific type byte. A server that would lose part of a value therefore rejects the payload.
@@ -14,13 +14,16 @@
 //! | `save`, `load` | serialization and deserialization of values |
 //! | `size` | rejects a large value without serializing it |
 //! | `stream`, `member_ttl`, `functions` | streams, values with member TTLs, and function libraries |
+//! | [`module`], `filters` | JSON documents, and Bloom and cuckoo filters |
 //! | `reader`, `lzf`, `ziplist` | primitives, decompression, and the encodings before Redis 7 |
 //! | [`file`](mod@file) | the framing of RDB files |
 
 pub mod file;
+mod filters;
 mod functions;
 mod load;
 mod lzf;
+pub mod module;
 mod reader;
 mod save;
 mod size;
@@ -94,6 +97,7 @@ mod kind {
     pub(super) const HASH: u8 = 4;
     /// Scores are 8-byte doubles.
     pub(super) const SORTED_SET_2: u8 = 5;
+    pub(super) const MODULE: u8 = 7;
     pub(super) const LIST_ZIPLIST: u8 = 10;
     pub(super) const SET_INTSET: u8 = 11;
     pub(super) const SORTED_SET_ZIPLIST: u8 = 12;
@@ -200,6 +204,7 @@ pub fn requirement(payload: &[u8]) -> Option<&'static str> {
         kind::SET_TTL | kind::SORTED_SET_TTL => "a set or sorted set with member TTLs requires Quorate",
         kind::STREAM_5 => "a stream with IDMP producers or settings requires Redis 8.8 or Quorate",
         kind::STREAM_WITH_RETENTION => "a stream with MAXLEN or MAXAGE requires Quorate at level 7",
+        kind::MODULE => "a JSON document or a filter requires its Redis module, or Quorate at level 8",
         kind::QUEUE => "a queue requires Quorate at level 7",
         _ => return None,
     })

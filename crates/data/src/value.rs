@@ -6,8 +6,8 @@ use crate::{
     collection::{Collection, kind},
     error::CommandError,
     types::{
-        hash::Hash, list::List, lock::Lock, queue::Queue, set::Set, sorted_set::SortedSet, stream::Stream,
-        string::Str,
+        bloom::Bloom, cuckoo::Cuckoo, hash::Hash, json::Document, list::List, lock::Lock, queue::Queue,
+        set::Set, sorted_set::SortedSet, stream::Stream, string::Str,
     },
 };
 
@@ -15,6 +15,7 @@ use crate::{
 pub const ELEMENT_STEPS: u64 = 20;
 /// This many bytes of a string count as one step.
 const BYTES_PER_STEP: u64 = 16;
+const JSON_BYTES_PER_STEP: u64 = 4;
 
 /// The properties that every type states. There is no default.
 #[derive(Clone, Copy, Debug)]
@@ -50,6 +51,12 @@ pub enum Value {
     Lock(Lock),
     /// A job queue.
     Queue(Box<Queue>),
+    /// A JSON document.
+    Json(Document),
+    /// A Bloom filter.
+    Bloom(Box<Bloom>),
+    /// A cuckoo filter.
+    Cuckoo(Box<Cuckoo>),
 }
 
 /// Defines the accessors for one type. They fail with WRONGTYPE for any other type.
@@ -87,6 +94,19 @@ impl Value {
     as_type!(as_sorted_set, as_sorted_set_mut, SortedSet, SortedSet, "sorted set");
     as_type!(as_stream, as_stream_mut, Stream, Stream, "stream");
     as_type!(as_queue, as_queue_mut, Queue, Queue, "job queue");
+    as_type!(as_json, as_json_mut, Json, Document, "JSON document");
+    as_type!(as_bloom, as_bloom_mut, Bloom, Bloom, "Bloom filter");
+    as_type!(as_cuckoo, as_cuckoo_mut, Cuckoo, Cuckoo, "cuckoo filter");
+
+    /// The module that Redis needs for its type.
+    #[must_use]
+    pub fn module(&self) -> Option<&'static str> {
+        match self {
+            Self::Json(_) => Some("ReJSON"),
+            Self::Bloom(_) | Self::Cuckoo(_) => Some("bf"),
+            _ => None,
+        }
+    }
 
     /// The properties of its type.
     #[inline]
@@ -101,6 +121,9 @@ impl Value {
             Self::Stream(_) => ("stream", true, false, true, true),
             Self::Lock(_) => ("lock", false, false, false, false),
             Self::Queue(_) => ("queue", false, false, false, false),
+            Self::Json(_) => ("ReJSON-RL", true, true, true, true),
+            Self::Bloom(_) => ("MBbloom--", true, true, true, true),
+            Self::Cuckoo(_) => ("MBbloomCF", true, true, true, true),
         };
         TypeInfo { name, exists_in_redis, can_speculate, is_captured, is_evictable }
     }
@@ -113,6 +136,9 @@ impl Value {
             Self::List(list) => list.len() as u64 * ELEMENT_STEPS,
             Self::Set(_) | Self::Hash(_) | Self::SortedSet(_) => self.member_count() as u64 * ELEMENT_STEPS,
             Self::Stream(_) | Self::Lock(_) | Self::Queue(_) => 0,
+            Self::Json(document) => document.byte_len() as u64 / JSON_BYTES_PER_STEP,
+            Self::Bloom(filter) => filter.byte_len() as u64 / BYTES_PER_STEP,
+            Self::Cuckoo(filter) => filter.byte_len() as u64 / BYTES_PER_STEP,
         }
     }
 
@@ -128,6 +154,7 @@ impl Value {
             Self::Stream(_) => "stream",
             Self::Lock(_) => "lock",
             Self::Queue(_) => "queue",
+            Self::Json(_) | Self::Bloom(_) | Self::Cuckoo(_) => "raw",
         }
     }
 
@@ -144,6 +171,9 @@ impl Value {
             Self::Stream(stream) => stream.memory_bytes(),
             Self::Lock(_) => size_of::<Str>(),
             Self::Queue(queue) => queue.memory_bytes(),
+            Self::Json(document) => document.memory_bytes(),
+            Self::Bloom(filter) => filter.memory_bytes(),
+            Self::Cuckoo(filter) => filter.memory_bytes(),
         }
     }
 
@@ -151,6 +181,7 @@ impl Value {
     pub fn is_empty(&self) -> bool {
         match self {
             Self::String(_) | Self::Stream(_) | Self::Lock(_) | Self::Queue(_) => false,
+            Self::Json(_) | Self::Bloom(_) | Self::Cuckoo(_) => false,
             Self::List(list) => list.is_empty(),
             Self::Set(set) => set.is_empty(),
             Self::Hash(hash) => hash.is_empty(),
@@ -172,6 +203,9 @@ impl Value {
             Self::Stream(_) => kind::STREAM,
             Self::Lock(_) => kind::LOCK,
             Self::Queue(_) => kind::QUEUE,
+            Self::Json(_) => kind::JSON,
+            Self::Bloom(_) => kind::BLOOM,
+            Self::Cuckoo(_) => kind::CUCKOO,
         }
     }
 
@@ -191,6 +225,9 @@ impl Value {
             Self::Stream(stream) => Parts::Collection(&**stream),
             Self::Lock(lock) => Parts::String(lock.as_string()),
             Self::Queue(queue) => Parts::Collection(&**queue),
+            Self::Json(document) => Parts::Collection(document),
+            Self::Bloom(filter) => Parts::Collection(&**filter),
+            Self::Cuckoo(filter) => Parts::Collection(&**filter),
         }
     }
 
@@ -205,7 +242,7 @@ impl Value {
             Self::Hash(hash) => hash.len(),
             Self::SortedSet(set) => set.len(),
             Self::Stream(stream) => stream.len(),
-            Self::Lock(_) => return,
+            Self::Lock(_) | Self::Json(_) | Self::Bloom(_) | Self::Cuckoo(_) => return,
             Self::Queue(queue) => queue.len(),
         });
     }
@@ -228,6 +265,12 @@ impl From<Str> for Value {
 impl From<Stream> for Value {
     fn from(stream: Stream) -> Self {
         Self::Stream(Box::new(stream))
+    }
+}
+
+impl From<Document> for Value {
+    fn from(document: Document) -> Self {
+        Self::Json(document)
     }
 }
 
@@ -254,6 +297,9 @@ impl Footprint for Value {
             Self::Stream(stream) => stream.visit(visitor),
             Self::Lock(lock) => lock.visit(visitor),
             Self::Queue(queue) => queue.visit(visitor),
+            Self::Json(document) => document.visit(visitor),
+            Self::Bloom(filter) => filter.visit(visitor),
+            Self::Cuckoo(filter) => filter.visit(visitor),
         }
     }
 }

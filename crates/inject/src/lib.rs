@@ -129,6 +129,12 @@ bugs! {
     KnownMemberCountsAsNew,
     /// A rebuild forgets the deletion of a key that another region still has (R207).
     KnownKeyCountsAsNew,
+    /// The effect of a JSON write is the whole document (R207).
+    JsonEffectIsWholeValue,
+    /// A JSON write does not list the concurrent writes that it replaces below its path (R170).
+    NestedJsonWriteUnlisted,
+    /// An item that a Bloom filter already seems to have is not sent to other regions, nor to the lost-writes file (R165).
+    KnownBloomItemNotSent,
     /// A snapshot is written although conflicts that have left the list are in no file (R207).
     ConflictsNotFlushed,
     /// A history is dropped without being folded, although another region has not seen its effects (R170).
@@ -213,6 +219,8 @@ bugs! {
     BackoffSuppressesSchedule,
     /// A transaction with ATOMIC keeps the effects of its other commands when one fails.
     FailedTransactionStays,
+    /// A rollback keeps the bytes that a command has overwritten in a long string.
+    StringEditNotUndone,
     /// QWAIT stays blocked when its queue is deleted.
     WaiterOutlivesQueue,
     /// A daily job runs twice or not at all on a day on which the clock changes.
@@ -608,6 +616,14 @@ ProxyRepeatsWrites,
     LazyFreeUnbounded,
     /// The nodes that a write copies from a shared collection are not counted (R202).
     CopiedNodesUncounted,
+    /// A command of a later cluster version is known to apply, although older binaries lack it (R84).
+    LaterCommandVisible,
+    /// A write to many matches of a JSONPath weighs as little as a write to one (R202).
+    WidePathWeighsLittle,
+    /// A cuckoo filter that finds no room for an item drops the fingerprint that it has displaced last.
+    DisplacedFingerprintLost,
+    /// A Bloom filter looks for an item only in its newest layer.
+    OlderBloomLayersIgnored,
     /// A speculative execution continues beyond its memory limit (R201).
     SpeculationUnbounded,
     /// A reply is built before its size is compared with the limit (R203).
@@ -620,6 +636,10 @@ ProxyRepeatsWrites,
     CaptureDependsOnLayout,
     /// One replica changes a value without changing the running digest (R205).
     SilentDivergence,
+    /// A member that is added to a wide JSON object is missing from the object's index.
+    JsonMemberNotIndexed,
+    /// A JSON write changes its matches from first to last, so that one change moves the next match.
+    JsonMatchesChangedInOrder,
 }
 
 /// Whether processes of this build inject the bug that the environment names; see [`inject_from_environment`].

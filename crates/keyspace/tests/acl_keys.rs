@@ -42,6 +42,11 @@ fn fill(batch: &mut BatchBuilder, group: Group, key: &str, content: Content, wor
             run(&line);
         }
         (_, Group::Hyperloglog) => run(&["PFADD", key, if usual { "x" } else { "y" }]),
+        (_, Group::Json) => {
+            run(&["JSON.SET", key, "$", if usual { r#"[1,"a",true,[1],{"a":1}]"# } else { "[2]" }])
+        }
+        (_, Group::Bloom) => run(&["BF.MADD", key, "a", if usual { "b" } else { "1" }]),
+        (_, Group::Cuckoo) => run(&["CF.INSERT", key, "ITEMS", "a", if usual { "b" } else { "1" }]),
         _ => run(&["SET", key, if usual { "1" } else { "2" }]),
     }
 }

@@ -542,3 +542,27 @@ fn a_job_cannot_add_jobs_for_an_origin() {
         assert_eq!(node.sent(), if level == 7 { "" } else { "m:1-" });
     }
 }
+
+#[test]
+fn documents_and_filters_are_captured_with_small_payloads() {
+    let mut r = Replica::new(1);
+    r.run(0, "XCFGSET log CAPTURE k* VALUES");
+    for (line, is_small) in [
+        ("JSON.SET k1 $ [1]", true),
+        ("JSON.ARRAPPEND k1 $ 2", true),
+        (&format!("JSON.ARRAPPEND k1 $ \"{}\"", "x".repeat(1 << 20)), false),
+        ("BF.ADD k2 a", true),
+        ("CF.ADD k3 a", true),
+        ("BF.RESERVE k4 0.01 1000000", false),
+    ] {
+        r.run(0, line);
+        let key = line.split(' ').nth(1).unwrap();
+        let dump = if is_small {
+            format!(r#", "dump", {}"#, r.run(0, &format!("DUMP {key}")))
+        } else {
+            String::new()
+        };
+        let last = r.run(0, "XREVRANGE log + - COUNT 1");
+        assert!(last.ends_with(&format!(r#""key", "{key}"{dump}]]]"#)), "{last}");
+    }
+}

@@ -90,6 +90,6 @@ fn what_is_not_there_says_so() {
         "ERR SENTINEL is not implemented in Quorate: failover is built in: no other software watches the nodes"
     );
     assert!(text("CLUSTER RESET").starts_with("ERR CLUSTER RESET is not implemented in Quorate: "));
-    assert!(text("JSON.GET a").starts_with("ERR unknown command 'JSON.GET'"));
+    assert!(text("TS.GET a").starts_with("ERR unknown command 'TS.GET'"));
     assert!(text("CLUSTER NOPE").starts_with("ERR unknown subcommand 'NOPE'"));
 }

@@ -550,3 +550,25 @@ fn a_restored_replica_emits_the_same_events() {
     other.keyspace.set_interest(Interest { messages: true, keys: false });
     check(&mut other, "DEL a => del a");
 }
+
+#[test]
+fn documents_and_filters() {
+    for classes in ["Kd", "KA"] {
+        let mut r = Replica::new(1);
+        listen(&mut r, classes);
+        check(
+            &mut r,
+            "JSON.SET j $ [1] => json.set j
+             JSON.SET j $ 1 NX => -
+             JSON.NUMINCRBY j $[0] 1 => json.numincrby j
+             JSON.NUMINCRBY j $[0] x
+             JSON.DEL j $.none => -
+             JSON.MSET j $ 1 k $ 2 => json.mset j, json.mset k
+             BF.ADD b x => bf.add b
+             CF.ADD c x => cf.add c
+             CF.DEL c y => -",
+        );
+        listen(&mut r, "Kg$");
+        check(&mut r, "JSON.SET j $ 2 => -\n BF.ADD b y => -");
+    }
+}

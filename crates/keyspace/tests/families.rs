@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use quorate_keyspace::{
     BlockedId, Host, Keyspace, NoHost, Outcome, Reply, Restore, UnblockReason,
     batch::{BatchBuilder, Header, SEMANTICS},
-    command::{lookup, resolve, table},
+    command::{Group, lookup, resolve, table},
 };
 use quorate_resp::Protocol;
 
+use crate::replica::Replica;
 use lines::{Line, Lines};
 
 const TERM: u64 = 3;
@@ -291,4 +292,31 @@ fn every_command_is_drawn_as_its_record_describes_it() {
             .count();
         assert!(right > 40, "{}: {right} of 60", command.name);
     }
+}
+
+/// Documents and filters need a matching key, path and value, so their lines could easily all fail.
+#[test]
+fn every_command_of_a_module_succeeds_often() {
+    let (mut replica, mut lines) = (Replica::new(1), Lines::new(1));
+    let mut run = |line: Line| {
+        let reply = replica.run_args(0, &Vec::from_iter(line.iter().map(Vec::as_slice)));
+        !reply.starts_with('-') || reply == "-1"
+    };
+    let all = table::all().flat_map(|command| std::iter::once(command).chain(command.subcommands));
+    let all = all.filter(|command| matches!(command.group, Group::Json | Group::Bloom | Group::Cuckoo));
+    // LOADCHUNK needs the reply of SCANDUMP.
+    let all = all.filter(|command| command.subcommands.is_empty() && !command.name.ends_with("loadchunk"));
+    let mut counts = Vec::from_iter(all.map(|command| (command, 0)));
+    for _ in 0..60 {
+        for (command, successes) in &mut counts {
+            run(lines.of_modules());
+            let line = lines.of_table(command);
+            if command.name.ends_with("reserve") {
+                run(vec![b"DEL".to_vec(), line[1].clone()]);
+            }
+            *successes += usize::from(run(line));
+        }
+    }
+    let rare = counts.iter().filter(|(_, successes)| *successes < 15);
+    assert_eq!(Vec::from_iter(rare.map(|(command, successes)| (command.name, *successes))), []);
 }

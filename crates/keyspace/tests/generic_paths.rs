@@ -37,7 +37,7 @@ const TTLS: Option<&str> = Some("the deadlines of members in 1 keys");
 const SETTINGS: Option<&str> = Some("the XCFGSET settings and IDMP producers of 1 streams");
 const CLAIMS: Option<&str> = Some("1 locks and work queues");
 
-const TYPES: [Type; 17] = [
+const TYPES: [Type; 20] = [
     Type { name: "string", build: "SET K v PX 500", probes: "GET K; PTTL K; +500; GET K", ..PLAIN },
     Type { name: "list", build: "RPUSH K a b 3", probes: "LRANGE K 0 -1", ..PLAIN },
     Type { name: "hash", build: "HSET K a 1 b 2", probes: "HMGET K a b; HLEN K", ..PLAIN },
@@ -111,6 +111,24 @@ const TYPES: [Type; 17] = [
         build: "XADD K IDMP shop 17 * f v; XCFGSET K MAXLEN 70 MAXAGE 9000",
         probes: "XINFO STREAM K; +1; XADD K IDMP shop 17 * f v",
         left_out: SETTINGS,
+        ..PLAIN
+    },
+    Type {
+        name: "JSON document",
+        build: r#"JSON.SET K $ {"z":[1,0.1,"text",null,18446744073709551615],"b":1,"a":{"t":true}}; JSON.DEL K $.b; PEXPIRE K 500"#,
+        probes: "JSON.GET K; JSON.ARRAPPEND K $.z 2; JSON.GET K $..*; +500; JSON.GET K",
+        ..PLAIN
+    },
+    Type {
+        name: "Bloom filter",
+        build: "BF.RESERVE K 0.1 2 EXPANSION 3; BF.MADD K a b c",
+        probes: "BF.MEXISTS K a b c d; BF.MADD K a d e f g h i j k; BF.INFO K",
+        ..PLAIN
+    },
+    Type {
+        name: "cuckoo filter",
+        build: "CF.RESERVE K 4 EXPANSION 2; CF.INSERT K ITEMS a a b c d e; CF.DEL K b",
+        probes: "CF.MEXISTS K a b c d; CF.COUNT K a; CF.INSERT K ITEMS f g h i j k l m; CF.DEL K a; CF.INFO K",
         ..PLAIN
     },
     Type {
@@ -378,7 +396,10 @@ fn an_export_and_a_replica_of_redis_report_what_they_leave_out() {
 /// Changes each byte of a payload in several ways. `RESTORE` refuses the result, or the value works and survives a snapshot.
 #[test]
 fn no_damaged_payload_breaks_a_replica() {
-    for of in TYPES.iter().filter(|of| of.name == "queue" || of.name.starts_with("stream")) {
+    for of in TYPES
+        .iter()
+        .filter(|of| ["queue", "stream", "JSON", "filter"].iter().any(|word| of.name.contains(word)))
+    {
         let source = built(of.build);
         let payload = dump(&source, KEY);
         let (body, mut outcomes) = (&payload[..payload.len() - 10], [0; 2]);

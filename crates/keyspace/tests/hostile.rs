@@ -17,6 +17,9 @@ const WORDS: &[&[u8]] = &[
     b"list",
     b"long-list",
     b"leaving",
+    b"json",
+    b"bloom",
+    b"cuckoo",
     b"missing",
     b"",
     b"0",
@@ -71,6 +74,11 @@ const WORDS: &[&[u8]] = &[
     b"SYNC",
     b"*",
     b"[a-",
+    b"$",
+    b"$..*",
+    b"$[?(@",
+    b"{\"a\":",
+    b"ITEMS",
     b"\\",
     b"\0\xff\r\n",
     b"a-word-that-is-longer-than-what-a-small-value-holds-in-place-0123456789",
@@ -82,6 +90,9 @@ fn filled() -> Replica {
         "SET text some-text-that-is-not-a-number",
         "SET number 41",
         "RPUSH list a b c",
+        r#"JSON.SET json $ [1,9223372036854775807,"a",true,{"text":[1e308]},[]]"#,
+        "BF.INSERT bloom CAPACITY 2 NONSCALING ITEMS 1",
+        "CF.INSERT cuckoo CAPACITY 4 ITEMS 1 2",
         "SET leaving soon PX 5000",
     ] {
         r.run(0, line);
@@ -100,7 +111,7 @@ fn contents(keyspace: &Keyspace) -> Vec<u8> {
         keyspace.for_each_key(db, &mut |key| keys.push(key.to_vec()));
         keys.sort();
         for key in keys {
-            for args in [&[&b"GET"[..], &key][..], &[b"LRANGE", &key, b"0", b"-1"], &[b"PEXPIRETIME", &key]] {
+            for args in [&[&b"GET"[..], &key][..], &[b"DUMP", &key], &[b"PEXPIRETIME", &key]] {
                 all.extend_from_slice(&key);
                 keyspace.read(db, args, keyspace.time_ms(), 1, &mut Reply::new(&mut all, Protocol::Resp2));
             }
@@ -149,6 +160,15 @@ fn any_arguments_of_every_command() {
                 // So far behind the end, a bit would make a string of hundreds of megabytes.
                 args.retain(|word| word != b"1700000000");
             }
+            // A random word is seldom the key and a path that these commands need.
+            let start: &[&str] = match name[0].split_once('.') {
+                _ if round % 4 == 0 => &[],
+                Some(("json", _)) => &["json", "$..*"],
+                Some(("bf", _)) => &["bloom"],
+                Some(("cf", _)) => &["cuckoo"],
+                _ => &[],
+            };
+            args[name.len()..].iter_mut().zip(start).for_each(|(arg, word)| *arg = Vec::from(*word));
             let args_now: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
             let db = random.below(2) as usize;
             let mut read = Vec::new();

@@ -8,7 +8,7 @@ use quorate_inject::{Bug, inject};
 
 use crate::{
     admission, change_capture, generic_paths, jobs, member_expiry, parallel, read_views, redis_replica,
-    regions, shards::world::World, transaction_locks,
+    regions, rollback, shards::world::World, transaction_locks,
 };
 
 /// A test, and for how many seeds it is run until it sees the bug.
@@ -49,6 +49,15 @@ const BUGS: &[(Bug, Test)] = &[
         Bug::KnownKeyCountsAsNew,
         Test::Rule(regions::rebuilds::the_losing_deletion_of_a_new_key_is_listed_if_the_winner_had_the_key),
     ),
+    (
+        Bug::JsonEffectIsWholeValue,
+        Test::Rule(regions::modules::a_json_write_is_listed_exactly_if_a_later_one_replaces_its_path),
+    ),
+    (
+        Bug::NestedJsonWriteUnlisted,
+        Test::Rule(regions::modules::a_json_write_is_listed_exactly_if_a_later_one_replaces_its_path),
+    ),
+    (Bug::KnownBloomItemNotSent, Test::Rule(regions::modules::a_merged_bloom_filter_has_every_accepted_item)),
     (Bug::UnseenHistoryDropped, Test::Rule(regions::merging::a_write_is_listed_however_late_it_loses)),
     (
         Bug::DroppedKeyStaysOutdated,
@@ -95,6 +104,8 @@ const BUGS: &[(Bug, Test)] = &[
         Bug::HistoryKeepsRolledBackChanges,
         Test::Rule(crate::history::a_job_that_was_rolled_back_has_changed_nothing),
     ),
+    (Bug::DisplacedFingerprintLost, Test::Rule(crate::filters::model::a_cuckoo_filter_keeps_every_item)),
+    (Bug::OlderBloomLayersIgnored, Test::Rule(crate::filters::model::a_bloom_filter_equals_plain_bits)),
     (Bug::TasksShareKey, Test::Rule(parallel::elements_with_a_common_key_run_in_order)),
     (Bug::SpeculationKeepsVersions, Test::Rule(parallel::versions_are_assigned_in_log_order)),
     (Bug::SpeculationIgnoresBlockedClient, Test::Rule(parallel::a_served_blocked_client_ends_the_run)),
@@ -178,6 +189,7 @@ const BUGS: &[(Bug, Test)] = &[
         Test::Rule(jobs::workers::a_bulk_retry_skips_jobs_whose_dependency_cannot_complete),
     ),
     (Bug::BackoffSuppressesSchedule, Test::Rule(jobs::workers::a_failing_run_does_not_delay_its_schedule)),
+    (Bug::StringEditNotUndone, Test::Rule(rollback::edits_of_long_strings_are_undone)),
     (
         Bug::FailedTransactionStays,
         Test::Rule(jobs::workers::a_transaction_and_its_acknowledgement_happen_together),
@@ -193,6 +205,7 @@ const BUGS: &[(Bug, Test)] = &[
         Bug::DisabledUserRunsJobs,
         Test::Rule(jobs::jobs_pause_while_their_user_is_disabled_or_lacks_a_permission),
     ),
+    (Bug::LaterCommandVisible, Test::Rule(crate::modules::released_versions_know_no_later_command)),
     (Bug::DumpLosesJobs, Test::Rule(generic_paths::every_type_arrives_whole_or_is_refused)),
 ];
 

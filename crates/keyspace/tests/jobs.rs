@@ -177,6 +177,17 @@ fn ranges_of_sorted_sets_count_from_level_8() {
 }
 
 #[test]
+fn a_path_that_searches_a_document_counts_by_its_steps() {
+    for (path, runs_at_once) in [("$[7]", true), ("$..none", false)] {
+        let mut c = cluster(8, 1);
+        c.run(&format!("JSON.SET large $ [{}0]", "123456789012345,".repeat(40_000)));
+        c.run_all("default", (0..20).map(|_| format!("QADD q 'JSON.NUMINCRBY large {path} 1' CALL")));
+        c.pass(1);
+        assert_eq!(c.read("QINFO q").starts_with("[waiting, 0,"), runs_at_once, "{path}");
+    }
+}
+
+#[test]
 fn retrying_the_restore_of_another_user_needs_all_keys() {
     for (level, name, is_denied) in
         [(7, "RESTORE", true), (7, "RESTORE-ASKING", false), (8, "RESTORE-ASKING", true)]

@@ -15,7 +15,21 @@ const COUNTS: [usize; 8] = [32, 64, 100, 128, 256, 512, 1024, 2048];
 /// The total sizes of a short list, a sparse HyperLogLog, a stream node, a listpack, an unchunked record and a captured value, and the
 /// memory size that earlier cluster versions capture.
 const TOTALS: [usize; 7] = [512, 3000, 4 << 10, 8 << 10, 16 << 10, CAPTURED_BYTES_MAX, 256 << 10];
-const FAMILIES: [&str; 9] = ["list", "set", "intset", "hash", "zset", "stream", "string", "hll", "queue"];
+const FAMILIES: [&str; 13] = [
+    "list",
+    "set",
+    "intset",
+    "hash",
+    "zset",
+    "stream",
+    "string",
+    "hll",
+    "queue",
+    "json",
+    "json-array",
+    "bloom",
+    "cuckoo",
+];
 
 /// Commands that describe a value, or have it captured. `@` is its key.
 const PROBES: [&str; 9] = [
@@ -40,7 +54,7 @@ fn words(line: &Line) -> Vec<&[u8]> {
 
 /// A key that the random commands of the family use too.
 fn key_of(family: &str) -> String {
-    format!("{}:0", family.trim_start_matches("int"))
+    format!("{}:0", family.trim_start_matches("int").trim_end_matches("-array"))
 }
 
 fn element(family: &str, n: usize, len: usize) -> String {
@@ -61,6 +75,11 @@ fn add(family: &str, n: usize, len: usize) -> Line {
         "stream" => format!("XADD {key} 1-{n} f {element}"),
         "string" => format!("APPEND {key} {element}"),
         "hll" => format!("PFADD {key} {element}"),
+        "json" => format!(r#"JSON.MERGE {key} $ {{"m{n}":"{element}"}}"#),
+        "json-array" if n == 0 => format!(r#"JSON.SET {key} $ ["{element}"]"#),
+        "json-array" => format!(r#"JSON.ARRAPPEND {key} $ "{element}""#),
+        "bloom" => format!("BF.ADD {key} {element}"),
+        "cuckoo" => format!("CF.ADD {key} {element}"),
         _ => format!("QADD {key} {element}"),
     })
 }
@@ -76,6 +95,10 @@ fn remove(family: &str, n: usize, len: usize) -> Line {
         "stream" => format!("XDEL {key} 1-{n}"),
         "string" => format!("SETRANGE {key} {n} y"),
         "hll" => format!("PFCOUNT {key}"),
+        "json" => format!("JSON.DEL {key} $.m{n}"),
+        "json-array" => format!("JSON.ARRPOP {key} $ {}", n / 2),
+        "bloom" => format!("BF.INFO {key}"),
+        "cuckoo" => format!("CF.DEL {key} {element}"),
         _ => format!("QJOB CANCEL {key} {}", n + 1),
     })
 }

@@ -39,8 +39,11 @@ impl Fork {
     fn new(shared: &[Line], lost_lines: &[Line], newer: &[Line]) -> Self {
         let mut tokens: Vec<Vec<u8>> = Vec::new();
         let mut run = |keyspace: &mut Keyspace, time_ms: u64, line: &Line| {
+            let is_json = line.iter().any(|word| word.to_ascii_lowercase().starts_with(b"json."));
             let line = Line::from_iter(line.iter().map(|word| match &word[..] {
-                b"$" if !line[0][0].eq_ignore_ascii_case(&b'x') => tokens.last().cloned().unwrap_or_default(),
+                b"$" if !line[0][0].eq_ignore_ascii_case(&b'x') && !is_json => {
+                    tokens.last().cloned().unwrap_or_default()
+                }
                 b"@" => tokens.first().cloned().unwrap_or_default(),
                 _ => word.clone(),
             }));
@@ -160,6 +163,144 @@ fn simple_writes_stay_recognizable() {
 }
 
 #[test]
+fn a_json_write_is_repeated_unless_it_would_overwrite_a_newer_one() {
+    let shared = format!(r#"JSON.SET j $ {{"a":[1,2],"n":1,"o":{{}},"long":"{}"}}"#, "x".repeat(9000));
+    for (lost, newer, path, expected, has_conflict) in [
+        ("JSON.SET j n 2", "JSON.SET j a 3", "$['a','n']", "[3,2]", false),
+        (r#"JSON.MERGE j $ {"n":2}"#, "JSON.SET j a 3", "$['a','n']", "[3,2]", false),
+        ("JSON.SET j n 2", "JSON.SET j n 2", "n", "2", false),
+        ("JSON.NUMINCRBY j n 2", "JSON.NUMINCRBY j n 4", "n", "7", false),
+        ("JSON.ARRPOP j a 0", "JSON.ARRAPPEND j a 3", "a", "[2,3]", false),
+        ("JSON.ARRTRIM j $.a 1 -1", "JSON.ARRAPPEND j a 3", "a", "[2,3]", false),
+        ("JSON.SET j n 2", "JSON.SET j n 3", "n", "3", true),
+        ("JSON.MSET j n 2 k $ 1", "JSON.SET k $ 3", "n", "1", true),
+        ("JSON.SET j $ {}", "JSON.SET j n 3", "n", "3", true),
+        ("JSON.DEL j", "JSON.SET j n 3", "n", "3", true),
+        ("PEXPIRE j 900", "JSON.SET j n 3", "n", "3", true),
+        (r#"JSON.MERGE j $ {"o":{"m":1}}"#, "JSON.SET j o 3", "o", "3", true),
+        (r#"JSON.MERGE j $ {"n":{}}"#, "JSON.SET j n 3", "n", "3", true),
+        ("JSON.ARRPOP j $.a", "JSON.ARRAPPEND j a 3", "a", "[1,2,3]", true),
+        ("JSON.ARRPOP j .a 9", "JSON.ARRAPPEND j a 3", "a", "[1,2,3]", true),
+        ("JSON.ARRTRIM j a 0 0", "JSON.ARRAPPEND j a 3", "a", "[1,2,3]", true),
+        ("JSON.SET j $.o.m 1", "JSON.DEL j o", "$.o", "[]", true),
+    ] {
+        let mut fork = Fork::of(&shared, lost, newer);
+        assert_eq!(
+            (&*fork.read(&format!("JSON.GET j {path}")), fork.has_conflict),
+            (expected, has_conflict),
+            "{lost}"
+        );
+        assert!(text(&fork.file).len() < 4000, "{lost}");
+    }
+}
+
+/// A script with these commands.
+fn script_of(lines: &str) -> String {
+    format!("EVAL redis.call('{}') 0", lines.replace("; ", "')redis.call('").replace(' ', "','"))
+}
+
+/// Each has shared, lost and newer writes. The lost ones are skipped as a whole after the newer ones, and are applied without them.
+pub(crate) fn conflicting_module_writes() -> Vec<[String; 3]> {
+    let document = r#"JSON.SET home:j $ {"n":1,"o":{"a":1},"l":[{"id":1,"n":0},{"id":2,"n":0}]}"#;
+    let large = document.replace(r#"{"id""#, &format!(r#"{{"text":"{}","id""#, "x".repeat(5000)));
+    let insert = r#"JSON.ARRINSERT home:j l 0 {"id":3,"n":0}"#;
+    let (grow, filter) = ("JSON.SET home:j o.b 1", "CF.INSERT home:f ITEMS a b");
+    [
+        [document, "JSON.SET home:j $.l[0].n 1", insert],
+        [document, "JSON.NUMINCRBY home:j l[0:1].n 1", insert],
+        [&large, "JSON.SET home:j $['l'][0].n 1", insert],
+        [document, "JSON.SET home:j o 1", grow],
+        [document, "JSON.SET home:j $ {}", grow],
+        [document, "JSON.DEL home:j o", grow],
+        [document, r#"JSON.MERGE home:j $ {"n":2,"o":null}"#, grow],
+        [document, r#"JSON.MERGE home:j $ {"n":{}}"#, "JSON.SET home:j n [1]"],
+        [document, "JSON.SET home:k $ [] NX", "JSON.SET home:k $ [1]"],
+        [document, "JSON.SET home:j $.m 1 NX", "JSON.SET home:j $.m 2"],
+        [
+            document,
+            &script_of("INCR home:n; JSON.SET home:k $ 1; JSON.SET home:j n 2; JSON.SET home:j o 2"),
+            grow,
+        ],
+        [
+            document,
+            &script_of("JSON.NUMINCRBY home:j n -1; JSON.NUMINCRBY home:j o.a 1"),
+            "JSON.DEL home:j o",
+        ],
+        [document, &script_of("JSON.SET home:j $.o.c 1; INCR home:n"), "JSON.DEL home:j o"],
+        [document, &script_of("JSON.ARRPOP home:j l 0; JSON.ARRPOP home:j l 0"), "JSON.SET home:j l[1].n 1"],
+        [filter, "CF.DEL home:f a", "CF.DEL home:f a; CF.ADD home:f a"],
+        [
+            "CF.RESERVE home:f 4 EXPANSION 0",
+            "CF.INSERT home:f ITEMS a a a a a a b",
+            "CF.INSERT home:f ITEMS c d e f g h i j",
+        ],
+        ["BF.RESERVE home:f 0.01 9", "BF.LOADCHUNK home:f 5 abcd", "BF.ADD home:f a"],
+        ["BF.RESERVE home:f 0.01 9", "BF.LOADCHUNK home:f 5 abcd", "BF.LOADCHUNK home:f 5 efgh"],
+        ["CF.RESERVE home:f 4", "CF.LOADCHUNK home:f 5 abcd", "CF.ADD home:f a"],
+        [
+            "BF.RESERVE home:f 0.01 1000000",
+            &format!("BF.LOADCHUNK home:f 1100001 {}", "abc".repeat(360_000)),
+            "BF.ADD home:f a",
+        ],
+    ]
+    .map(|case| case.map(str::to_owned))
+    .into()
+}
+
+#[test]
+fn a_conflicting_module_write_is_skipped_whole() {
+    for [shared, lost, newer] in conflicting_module_writes() {
+        assert_eq!(Fork::of(&shared, &lost, "").differences(), [""; 0], "{lost:.200}");
+        let (mut fork, without) = (Fork::of(&shared, &lost, &newer), Fork::of(&shared, "", &newer));
+        fork.lost = without.target;
+        assert!(fork.has_conflict && fork.differences().is_empty(), "{lost:.200}");
+    }
+    for seed in 0..20 {
+        let mut lines = Lines::new(seed);
+        let all = Vec::from_iter((0..90).map(|_| lines.of_modules()));
+        let source = "local at = 1 while ARGV[at] do redis.pcall(unpack(ARGV, at + 1, at + ARGV[at])) at = at + ARGV[at] + 1 end";
+        let scripts = all[30..].chunks(6).map(|lines| {
+            let words = lines
+                .iter()
+                .flat_map(|line| [vec![line.len().to_string().into_bytes()], line.clone()].concat());
+            Line::from_iter(["EVAL", source, "0"].map(Vec::from).into_iter().chain(words))
+        });
+        assert_eq!(
+            Fork::new(&all[..30], &Vec::from_iter(scripts), &[]).differences(),
+            [""; 0],
+            "seed {seed}"
+        );
+    }
+    let transfer = script_of("JSON.SET j a 70; JSON.SET j b 30");
+    for (newer, expected) in [("JSON.SET j a 90", "[90,0]"), ("JSON.SET j $.c 1", "[70,30,1]")] {
+        assert_eq!(
+            Fork::of(r#"JSON.SET j $ {"a":100,"b":0}"#, &transfer, newer).read("JSON.GET j $.*"),
+            expected
+        );
+    }
+}
+
+#[test]
+fn a_dead_job_can_be_retried_if_a_lost_write_has_acknowledged_its_dependency() {
+    let shared = "QADD q one ID a TRIES 1; QADD q two ID b AFTER a; QPOP q 1000";
+    for (lost, retried) in [("QACK q @", ":1"), ("QJOB ABORT q a", ":0")] {
+        let mut fork = Fork::of(shared, lost, "QPOP q 1000; QPOP q 1000");
+        assert_eq!(fork.read("QJOB RETRY q *"), retried, "{lost}");
+    }
+}
+
+#[test]
+fn a_bloom_filter_gets_the_lost_items_that_were_false_positives() {
+    let items = Vec::from_iter((0..60).map(|item| item.to_string()));
+    let lost = format!("BF.INSERT f CAPACITY 40 ERROR 0.9 ITEMS a; BF.ADD f {}", items.join("; BF.ADD f "));
+    for bug in [None, Some(Bug::KnownBloomItemNotSent)] {
+        let _bug = inject(bug);
+        let found = Fork::of("", &lost, "BF.ADD f b").read(&format!("BF.MEXISTS f b {}", items.join(" ")));
+        assert_eq!(found.contains('0'), bug.is_some());
+    }
+}
+
+#[test]
 fn newer_writes_survive() {
     for (shared, lost, newer, read, expected) in [
         ("RPUSH l a", "LPOP l", "LPOP l; RPUSH l b", "LRANGE l 0 -1", "b"),
@@ -194,6 +335,9 @@ fn newer_writes_survive() {
             "TTL h",
             ":840",
         ),
+        ("BF.ADD f a", "PEXPIRE f 900", "BF.ADD f b", "BF.EXISTS f b", ":1"),
+        ("CF.ADD f a", "PEXPIRE f 900", "CF.ADD f b", "CF.EXISTS f b", ":1"),
+        ("CF.ADD f a", "CF.DEL f a; CF.ADD f b", "CF.ADD f c", "CF.MEXISTS f a b c", ":0 :1 :1"),
         ("SET k 1", "EXPIRE k 0", "SET k 2", "GET k", "2"),
         ("RPUSH k a", "PEXPIRE k 900; RENAME k l", "RPUSH k b", "LLEN l", ":2"),
         ("SET k 1", "EXPIRE k 0 NX", "SET k 2 EX 900", "GET k", "2"),
@@ -608,6 +752,11 @@ fn a_merge_keeps_names_dependencies_and_compensations() {
         ("", "QADD q one; QADD q two AFTER 1", "QADD q x; QPOP q 1000; QACK q $", "2 one"),
         ("QSAGA q s STEP one UNDO back STEP two", DONE, "QADD q x DELAY 900", "s/2 two"),
         ("", "QADD q one ID a; QPOP q 1", "QADD q two ID a", "a two"),
+        ("", "QADD q one ID 1", "QADD q two", "replayed:1 one 1 two"),
+        ("", "QADD q one DELAY 1; QSET q KEEP 5", "QADD q two ID 2", "replayed:1 one 2 two"),
+        ("QADD q one", "QPOP q 1000; QADD q two ID 1; QCOMPLETE q $ r", "QADD q x DELAY 900", "1 two"),
+        ("QADD q one ID a", DONE, "QADD q two ID b AFTER a", "b two"),
+        ("QADD q one ID a", "QJOB CANCEL q a", "QADD q two ID b AFTER a", ""),
     ] {
         let jobs = Fork::of(shared, lost, newer).read("QPOP q 1000 COUNT 9");
         assert_eq!(
@@ -615,6 +764,21 @@ fn a_merge_keeps_names_dependencies_and_compensations() {
             due,
             "{lost}"
         );
+    }
+}
+
+#[test]
+fn a_job_takes_effect_once_if_another_has_its_id_or_its_number() {
+    const WORK: &str = "QPOP q 1000; EVAL redis.call('INCR','n')redis.call('QACK','q',ARGV[1]) 0 $";
+    for (shared, lost, newer) in [
+        ("QADD q one ID a", "WORK", "WORK; QADD q two ID a"),
+        ("QADD q one", "WORK", "WORK; QADD q two ID 1"),
+        ("QADD q one ID a", "WORK", "WORK; DEL q; QADD q two ID b"),
+        ("QSET q KEEP 5", "QADD q one ID a; SWAPDB 1 2; WORK", "QADD q two ID b"),
+    ] {
+        let mut fork = Fork::of(shared, &lost.replace("WORK", WORK), &newer.replace("WORK", WORK));
+        assert_eq!(fork.read("GET n"), "1", "{newer}");
+        assert!(fork.read("QPOP q 1000 COUNT 9").contains(" two "), "{newer}");
     }
 }
 

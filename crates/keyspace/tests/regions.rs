@@ -2,6 +2,7 @@
 
 mod group;
 pub(crate) mod merging;
+pub(crate) mod modules;
 pub(crate) mod pairs;
 pub(crate) mod random;
 pub(crate) mod rebuilds;

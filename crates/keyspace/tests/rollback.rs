@@ -8,7 +8,7 @@ use quorate_resp::Protocol;
 
 use crate::{
     families::lines::{Line, Lines},
-    replica::{START_MS, TERM, restore},
+    replica::{Replica, START_MS, TERM, restore},
     shards::{drive, line},
 };
 
@@ -174,5 +174,42 @@ pub(crate) fn what_is_undone_leaves_nothing_behind() {
             let lines: Vec<Line> = (0..1 + pair.lines.below(4)).map(|_| pair.line()).collect();
             pair.apply_to_both(&lines);
         }
+    }
+}
+
+#[test]
+pub(crate) fn edits_of_long_strings_are_undone() {
+    const EDITS: [&str; 14] = [
+        "SETBIT a # 1",
+        "SETBIT b # 0",
+        "SETRANGE a # #",
+        "SETRANGE a 1495 #abcdefgh",
+        "APPEND a #",
+        "BITFIELD a INCRBY i64 # -77 SET u9 11995 #",
+        "EVAL for\ti=1,20\tdo\tredis.call('SETRANGE','a',i,#)end 0",
+        "EXPIRE a 1#",
+        "PERSIST a",
+        "SET a #",
+        "RENAME a b",
+        "COPY b a REPLACE",
+        "SWAPDB 0 1",
+        "FLUSHDB",
+    ];
+    let mut random = Lines::new(1);
+    for _ in 0..200 {
+        let mut replica = Replica::new(1);
+        for (db, key, byte) in [(0, "a", "x"), (0, "b", "y"), (1, "a", "z")] {
+            replica.run(db, &format!("SET {key} {} EX 99", byte.repeat(1500)));
+        }
+        let edits =
+            [(); 6].map(|()| EDITS[random.below(EDITS.len())].replace('#', &random.below(2000).to_string()));
+        let lines = Vec::from_iter(edits.iter().map(String::as_str).chain(["ATOMIC", "RENAME missing x"]));
+        let state = |replica: &mut Replica| {
+            [0, 1].map(|db| ["GET a", "GET b", "PEXPIRETIME a"].map(|line| replica.run(db, line)))
+        };
+        let (before, watch) = (state(&mut replica), replica.watch("a"));
+        assert!(replica.exec(&[], &lines).contains("because of: ERR no such key"), "{lines:?}");
+        assert_eq!(state(&mut replica), before, "{lines:?}");
+        assert_eq!(replica.exec(&[watch], &["STRLEN a"]), "[1500]", "{lines:?}");
     }
 }

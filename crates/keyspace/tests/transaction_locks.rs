@@ -1,10 +1,11 @@
 //! A shard's side of cross-shard transactions (locks, commit records and aborts), rule by rule.
 
 use quorate_keyspace::{
-    TxnId,
+    Element, TxnId,
     batch::{BatchBuilder, Watch},
 };
 
+use crate::replica::Replica;
 use crate::shards::{Shard, drive, line, steps};
 
 const A: TxnId = TxnId { node: 8, start: 1, n: 1 };
@@ -374,4 +375,18 @@ pub(crate) fn parts_that_are_not_done_have_a_bound() {
     assert_eq!(s.prepare(B, &["b"]), "+OVERLOADED");
     s.run_line(drive("settled", A, &[b"1"]));
     assert_eq!(s.prepare(B, &["b"]), "+HELD");
+}
+
+/// Older members lack the command, so they find no key in it.
+#[test]
+fn a_command_of_a_later_version_meets_no_lock() {
+    for level in [7, 8] {
+        let mut r = Replica::at_level(level, 1);
+        assert_eq!(r.run_args(0, &[b"\0hold", &A.to_bytes(), b"0", b"0", b"0", b"a"]), "+HELD");
+        let args = [&b"JSON.SET"[..], b"a", b"$", b"1"].into_iter().collect();
+        assert_eq!(
+            r.keyspace.would_conflict(&Element::Command { user: 0, follows: false, db: 0, args }),
+            level == 8
+        );
+    }
 }

@@ -23,13 +23,13 @@ pub struct ValueLimits {
 }
 
 impl Default for ValueLimits {
-    /// 512 MiB, 64 KiB, 16 Mi values, 64 deep, 1 GiB.
+    /// 512 MiB, 64 KiB, 16 Mi values, 160 deep, 1 GiB. A JSON document has up to 128 levels.
     fn default() -> Self {
         Self {
             bulk_bytes: 512 << 20,
             line_bytes: 64 << 10,
             elements: 16 << 20,
-            depth: 64,
+            depth: 160,
             reply_bytes: 1 << 30,
         }
     }

@@ -216,7 +216,7 @@ impl State {
             Err(_) if has_props(args[0], Props::DEBUG) && args.len() > 1 && !self.may_debug() => {
                 return self.refuse(&DEBUG_NOT_ALLOWED);
             }
-            Err(error) => return self.refuse(&error),
+            Err(error) => return self.refuse(&command::modules::absent_feature(args[0]).unwrap_or(error)),
         };
         self.has_seen_other |= fast_path::Kind::of(command).is_none();
         if let Some(refused) = self.check_client(command, args) {

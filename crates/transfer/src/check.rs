@@ -11,9 +11,13 @@ use crate::local::{LocalKeyspace, libraries};
 use crate::progress::quote_key;
 use crate::rdb::Key;
 
+/// Describes what a cluster without [`Behaviour::has_module_types`] refuses.
+pub(crate) const MODULES_NEED_UPGRADE: &str =
+    "JSON or filter data below cluster version 8 (see `quorate upgrade`)";
+
 /// The limits of the target cluster.
 pub(crate) struct Limits {
-    level: &'static Behaviour,
+    pub(crate) level: &'static Behaviour,
     /// `proto-max-bulk-len`
     bulk_bytes: usize,
 }
@@ -33,6 +37,9 @@ impl Limits {
 
     /// Returns the reason why the cluster would refuse a key.
     fn refusal(&self, key: &Key<'_>) -> Option<&'static str> {
+        if key.is_of_module() && !self.level.has_module_types {
+            return Some(MODULES_NEED_UPGRADE);
+        }
         let payload = key.string.is_none().then(|| key.payload());
         let value = payload.as_deref().or(key.string.as_deref()).unwrap_or_default();
         if key.name.len().max(value.len()) > self.bulk_bytes {
@@ -40,6 +47,7 @@ impl Limits {
         }
         Some(match restore(&payload?, &RULES, self.level).err()? {
             PayloadError::Footer => "in a format that is too new",
+            _ if key.is_of_module() => "damaged, or beyond the limits or options of documents and filters",
             PayloadError::Format => "damaged",
             PayloadError::TooLarge => "larger than 512 MB for a string or 1 GB in all",
         })

@@ -47,6 +47,8 @@ pub(crate) struct State {
     pub(crate) is_untouched: bool,
     /// See [`Translator`](crate::translate::Translator).
     pub(crate) has_late_ttls: bool,
+    /// Commands for documents or filters have been replicated, so the cut-over must [check these keys](crate::recopy).
+    pub(crate) has_module_commands: bool,
 }
 
 /// The checkpoint of this run, and the connection that commits it.

@@ -27,8 +27,18 @@ const PRINTED_MAX: u64 = 1000;
 pub fn compare(command: &Compare) -> anyhow::Result<ExitCode> {
     let a = Side::connect(&Endpoint::discover(&command.a, command.password_a.as_deref())?)?;
     let b = Side::connect(&Endpoint::discover(&command.b, command.password_b.as_deref())?)?;
-    let differences = run([a, b], command.samples, command.rate, command.skip_unsupported)?;
+    let skips = Skips { unsupported: command.skip_unsupported, modules: command.skip_modules };
+    let differences = run([a, b], command.samples, command.rate, skips)?;
     Ok(if differences == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// What a comparison ignores.
+#[derive(Clone, Copy)]
+pub(crate) struct Skips {
+    /// What only Quorate or only Redis has.
+    pub(crate) unsupported: bool,
+    /// JSON documents and filters.
+    pub(crate) modules: bool,
 }
 
 /// Prints and counts the keys that differ.
@@ -80,7 +90,7 @@ impl Side {
 struct Comparison {
     sides: [Side; 2],
     rate: u64,
-    skips_unsupported: bool,
+    skips: Skips,
     /// Counts key lookups, for progress and rate limiting.
     meter: ProgressMeter,
     compared: usize,
@@ -94,7 +104,7 @@ pub(crate) fn run(
     mut sides: [Side; 2],
     samples: Option<u64>,
     rate: u64,
-    skips_unsupported: bool,
+    skips: Skips,
 ) -> anyhow::Result<u64> {
     let mut scans = Vec::new();
     for (is_b, side) in [false, true].into_iter().zip(&mut sides) {
@@ -112,7 +122,7 @@ pub(crate) fn run(
     scans.sort_by_key(|(db, is_b, ..)| (*db, *is_b));
     let meter = ProgressMeter::new("comparing both ways", scans.iter().map(|(.., wanted, _)| wanted).sum());
     let (suspects, differences) = Default::default();
-    let mut all = Comparison { sides, rate, skips_unsupported, meter, compared: 0, suspects, differences };
+    let mut all = Comparison { sides, rate, skips, meter, compared: 0, suspects, differences };
     let (batch_size, mut scans) = (all.batch_size(), scans.into_iter().peekable());
     while let Some((db, is_b, mut conn, wanted, is_sample)) = scans.next() {
         if is_sample {
@@ -183,7 +193,12 @@ impl Comparison {
             .map(|side| side.ask(keys, |conn, keys| fingerprint::fetch(conn, db, keys, by_ms)));
         for ((key, a), b) in a?.into_iter().zip(b?.into_values()) {
             let pair = match (a.supported(), b.supported()) {
-                _ if !self.skips_unsupported => Some((a, b)),
+                _ if self.skips.modules
+                    && [a, b].iter().all(|key| key.is_of_module() || *key == KeyState::Absent) =>
+                {
+                    None
+                }
+                _ if !self.skips.unsupported => Some((a, b)),
                 // A skipped key must not have a different value on the other side.
                 (None, Some(KeyState::Key(_))) | (Some(KeyState::Key(_)), None) => Some((a, b)),
                 (a, b) => a.zip(b),

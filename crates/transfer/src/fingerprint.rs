@@ -9,6 +9,7 @@ use quorate_data::types::stream::{Group, Stream, StreamId};
 use quorate_data::value::{Parts, Value};
 use quorate_data::{level, rdb};
 use quorate_env::wall_ms;
+use serde::Deserialize;
 
 use crate::connection::{Commands, Connection, check_reply};
 use crate::postponed_ttls::{MEMBER_MS_MAX, original};
@@ -17,6 +18,8 @@ pub(crate) static RULES: LazyLock<EncodingRules> =
     LazyLock::new(|| EncodingRules::new(fastrand::u128(..).to_le_bytes(), |_| None));
 
 const QUEUE: &str = "queue";
+/// The replies to `TYPE` for JSON documents and filters.
+pub(crate) const MODULE_TYPES: [&str; 3] = ["ReJSON-RL", "MBbloom--", "MBbloomCF"];
 
 /// Decodes a `DUMP` payload.
 pub(crate) fn decode(payload: &[u8]) -> Option<Value> {
@@ -48,7 +51,7 @@ pub(crate) struct Fingerprint {
     /// `MAXLEN` and `MAXAGE` of a stream.
     retention: [u64; 2],
     /// The expiry time, or 0 for none.
-    expire_at_ms: u64,
+    pub(crate) expire_at_ms: u64,
     /// False before Redis 7, which reports and replicates TTLs as relative times, and whose XCLAIM keeps the IDs of deleted entries.
     is_exact: bool,
 }
@@ -95,6 +98,11 @@ impl KeyState {
             expire_at_ms,
             is_exact: true,
         })
+    }
+
+    /// Whether the key is a JSON document or a filter.
+    pub(crate) fn is_of_module(&self) -> bool {
+        matches!(self, Self::Key(key) if MODULE_TYPES.contains(&key.kind))
     }
 
     /// Removes what Redis does not support. Returns `None` if that is the whole key.
@@ -202,8 +210,20 @@ fn contents_hash(value: &Value) -> u64 {
             set.iter().fold(0, |sum, (member, score)| sum ^ hash((member, (score + 0.0).to_bits())))
         }
         (Value::Stream(stream), _) => hash_stream(stream),
+        (Value::Json(document), _) => hash_json(&document.to_text()),
+        (Value::Bloom(_) | Value::Cuckoo(_), _) => hash(rdb::dump(value, rdb::Version::default())),
         (_, Parts::Collection(list)) => list.fields_from(0).fold(0, |sum, element| hash((sum, element))),
     }
+}
+
+/// Hashes a document without the order of its members, which RedisJSON changes when it deletes one.
+fn hash_json(text: &[u8]) -> u64 {
+    let mut parser = serde_json::Deserializer::from_slice(text);
+    // The depth of a document is limited, but to one level more than the parser's default.
+    parser.disable_recursion_limit();
+    let Ok(mut value) = serde_json::Value::deserialize(&mut parser) else { return hash(text) };
+    value.sort_all_objects();
+    hash(value.to_string())
 }
 
 /// Hashes a stream without delivery times, delivery counts and consumers with no pending entries. Redis does not replicate all of these.

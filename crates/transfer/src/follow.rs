@@ -171,8 +171,10 @@ impl Follower<'_> {
             match item {
                 Item::Key(key) if self.slots.is_all() || self.slots.contains(&key.name) => {
                     ensure!(*key.name != *KEY, "the source has an unfinished import of its own");
-                    // Without the option, the cluster refuses the key itself, which saves decoding each value here.
-                    match if command.skip_unsupported { limits.check(&key, true)? } else { None } {
+                    // Without the option, the cluster refuses the key itself, which saves decoding each value here. For a module value
+                    // its error would not give the reason.
+                    let is_checked = command.skip_unsupported || key.is_of_module();
+                    match if is_checked { limits.check(&key, command.skip_unsupported)? } else { None } {
                         Some(kind) => translator.left_out.record(&kind, Some(&key.name)),
                         None => loader.add(&key)?,
                     }
@@ -229,6 +231,7 @@ impl Follower<'_> {
         checkpoint.state.positions.insert(self.slots.name(), position.cloned());
         checkpoint.state.is_untouched = false;
         checkpoint.state.has_late_ttls = translator.has_late_ttls.load(SeqCst);
+        checkpoint.state.has_module_commands = translator.has_module_commands.load(SeqCst);
         let replies = checkpoint.commit(commands)?;
         if let Err(error) = commands.for_each_error(&replies, |args, error| translator.failed(args, error)) {
             checkpoint.state.positions.insert(self.slots.name(), None);

@@ -112,7 +112,13 @@ impl<'a> Source<'a> {
         left_out: &LeftOut,
     ) -> anyhow::Result<(Self, String)> {
         // A query costs nothing during a replay, so conditions on TTLs are always evaluated exactly.
-        let translator = Translator { options: command, left_out, has_late_ttls: true.into() };
+        let translator = Translator {
+            options: command,
+            left_out,
+            has_late_ttls: true.into(),
+            has_module_types: true,
+            has_module_commands: false.into(),
+        };
         let replayed = Replayed::new(files, &translator, target.database_count()? as usize)?;
         print_line(format!("replayed {} commands of the AOF", replayed.commands));
         let name = replayed.identity.clone();

@@ -11,6 +11,7 @@
 //! | `from_file`, `other_files` | the import of a file; the files beside it that may have other data |
 //! | `live`, `follow`, `replication_link` | the import from a running server; replication from one primary; the PSYNC protocol |
 //! | `translate`, `postponed_ttls`, `users` | translation of replicated commands; TTLs until the cut-over; ACL users |
+//! | `recopy` | copies documents and filters that differ from the source before the cut-over |
 //! | `check`, `local` | checks whether the cluster will accept a key; a keyspace inside the importer |
 //! | `loader`, `checkpoint` | bulk loading of keys; the checkpoint, and exactly-once execution of commands |
 //! | `compare_keys`, `fingerprint` | `quorate compare`; the parts of a key that are compared |
@@ -39,6 +40,7 @@ mod other_files;
 pub(crate) mod postponed_ttls;
 pub(crate) mod progress;
 mod rdb;
+mod recopy;
 pub(crate) mod replication_link;
 mod to_file;
 mod translate;

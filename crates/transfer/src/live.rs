@@ -10,7 +10,7 @@ use anyhow::{Context, bail, ensure};
 
 use crate::check::Limits;
 use crate::checkpoint::{self, Checkpoint, TakenOver};
-use crate::compare_keys::{self, Side};
+use crate::compare_keys::{self, Side, Skips};
 use crate::connection::Connection;
 use crate::endpoint::{Endpoint, QUERY_TIMEOUT, fields, info};
 use crate::follow::{Follower, RESHARDING_ERROR, Shared};
@@ -18,6 +18,7 @@ use crate::loader::load_function;
 use crate::local::libraries;
 use crate::options::Import;
 use crate::progress::{LeftOut, locked, print_line};
+use crate::recopy::Recopy;
 use crate::translate::Translator;
 use crate::{postponed_ttls, users};
 
@@ -56,8 +57,13 @@ pub(crate) fn run(command: &Import, url: &str, mut target: Connection) -> anyhow
     });
     let (run, left_out, (writes, should_stop)) =
         (checkpoint.run.clone(), &LeftOut::default(), Default::default());
-    let translator =
-        Translator { options: command, left_out, has_late_ttls: checkpoint.state.has_late_ttls.into() };
+    let translator = Translator {
+        options: command,
+        left_out,
+        has_late_ttls: checkpoint.state.has_late_ttls.into(),
+        has_module_types: limits.level.has_module_types,
+        has_module_commands: checkpoint.state.has_module_commands.into(),
+    };
     let shared = &Shared {
         command,
         source,
@@ -119,6 +125,11 @@ pub(crate) fn finish_without_source(mut target: Connection) -> anyhow::Result<()
     }
     if state.positions.is_empty() || state.positions.values().any(Option::is_none) {
         print_line("KEYS ARE MISSING: a full sync was in progress.");
+    }
+    if state.has_module_commands {
+        print_line(
+            "WARNING: replicated JSON and filter commands can have other results here than on the source.",
+        );
     }
     finish(&mut checkpoint)
 }
@@ -236,15 +247,31 @@ impl Monitor<'_> {
         Ok(lags.sum())
     }
 
+    /// Catches up, and returns whether the source has had no write since `activity` was sampled.
+    fn is_quiet(&mut self, activity: (u64, u64)) -> anyhow::Result<bool> {
+        while self.lag()? != Some(0) && self.activity() == activity {}
+        let is_quiet = self.activity() == activity;
+        if !is_quiet {
+            print_line("the source still receives writes: delaying the cut-over");
+        }
+        Ok(is_quiet)
+    }
+
     /// Compares the source with the cluster. Returns false if the source received writes after `activity` was sampled.
     fn verify(&mut self, activity: (u64, u64)) -> anyhow::Result<bool> {
-        let Shared { command, source, checkpoint, .. } = self.shared;
+        let shared @ Shared { command, source, checkpoint, translator, .. } = self.shared;
+        if translator.has_module_commands.load(SeqCst) {
+            print_line("caught up: checking all documents and filters");
+            if !Recopy::new(shared, activity.0, || self.is_quiet(activity)).run()? {
+                return Ok(false);
+            }
+        }
         print_line("caught up: comparing the source (A) with the cluster (B)");
         let sides = [Side::connect(source)?, Side::single(self.target.duplicate())];
-        let differences = compare_keys::run(sides, command.samples, 0, command.skip_unsupported)?;
-        while self.lag()? != Some(0) && self.activity() == activity {}
-        if self.activity() != activity {
-            print_line("the source still receives writes: delaying the cut-over");
+        let unsupported = command.skip_unsupported;
+        let skips = Skips { unsupported, modules: unsupported && !translator.has_module_types };
+        let differences = compare_keys::run(sides, command.samples, 0, skips)?;
+        if !self.is_quiet(activity)? {
             return Ok(false);
         }
         ensure!(

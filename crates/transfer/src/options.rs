@@ -58,7 +58,7 @@ pub struct Import {
     #[arg(long)]
     pub(crate) users: bool,
 
-    /// Report and skip what Quorate cannot load or execute, such as module values
+    /// Report and skip what Quorate cannot load or execute, such as time series and search indexes
     #[arg(long)]
     pub(crate) skip_unsupported: bool,
 
@@ -92,6 +92,10 @@ pub struct Export {
     #[arg(long)]
     pub(crate) skip_unsupported: bool,
 
+    /// Skip JSON documents and Bloom and cuckoo filters, for a server without those modules
+    #[arg(long)]
+    pub(crate) skip_modules: bool,
+
     #[command(flatten)]
     pub(crate) read: quorate_backup::location::ReadOptions,
 
@@ -119,6 +123,10 @@ pub struct Compare {
     /// Skip the types and stream settings that only one of the servers supports
     #[arg(long)]
     pub(crate) skip_unsupported: bool,
+
+    /// Skip JSON documents and Bloom and cuckoo filters
+    #[arg(long)]
+    pub(crate) skip_modules: bool,
 
     /// Password of A, unless its URL has one
     #[arg(long, value_name = "PASSWORD", env = "QUORATE_PASSWORD_A", hide_env_values = true)]

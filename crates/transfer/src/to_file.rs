@@ -1,12 +1,13 @@
 //! `quorate export`: writes the RDB file that a Redis replica would receive in a full sync, from a running cluster or from a backup.
 
 use std::fs;
-use std::io::{Seek, Write};
+use std::io::{BufWriter, Seek, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 use quorate_backup::location;
+use quorate_data::rdb::file::Writer;
 use quorate_keyspace::psync::{LEFT_OUT, RdbFile};
 use quorate_replica::recovery::point_in_time::{self, RecoveryTarget};
 use tempfile::NamedTempFile;
@@ -24,6 +25,7 @@ pub fn export(command: &Export) -> anyhow::Result<ExitCode> {
     let dir = path.parent().filter(|dir| *dir != Path::new("")).unwrap_or(Path::new("."));
     let mut file = NamedTempFile::new_in(dir).with_context(|| format!("cannot write {name}"))?;
     let (mut meter, mut lacks) = (ProgressMeter::new("exporting", 0), Vec::new());
+    let mut module_keys = 0;
     let look = |item: Item<'_>| {
         match item {
             Item::Key(key) => {
@@ -32,6 +34,7 @@ pub fn export(command: &Export) -> anyhow::Result<ExitCode> {
                     "an import into this cluster is not finished: keys may be missing, and TTLs may be postponed"
                 );
                 meter.add(1);
+                module_keys += u64::from(key.is_of_module());
             }
             Item::Aux(name, text) if name == LEFT_OUT.as_bytes() => {
                 lacks.push(text.escape_ascii().to_string())
@@ -68,11 +71,39 @@ pub fn export(command: &Export) -> anyhow::Result<ExitCode> {
         print_line(format!("left out: {lacks}"));
     }
     file.as_file().set_len(end.len)?;
+    if module_keys > 0 && command.skip_modules {
+        file = without_modules(file, dir).with_context(|| format!("cannot write {name}"))?;
+        meter.done -= module_keys;
+        print_line(format!("left out: {module_keys} JSON documents and filters"));
+    } else if module_keys > 0 {
+        print_line(format!(
+            "WARNING: the file has {module_keys} JSON documents and filters. A server without their modules (ReJSON, bf) cannot load \
+             it. Use --skip-modules to skip them"
+        ));
+    }
     file.as_file().sync_all()?;
-    file.persist_noclobber(path)?;
+    let bytes = file.persist_noclobber(path)?.metadata()?.len();
     fs::File::open(dir)?.sync_all()?;
-    print_line(format!("{name}: {} keys, {} bytes", meter.done, end.len));
+    print_line(format!("{name}: {} keys, {bytes} bytes", meter.done));
     Ok(ExitCode::SUCCESS)
+}
+
+/// Copies an RDB file without its documents and filters.
+fn without_modules(mut file: NamedTempFile, dir: &Path) -> anyhow::Result<NamedTempFile> {
+    let (mut out, mut writer) = (BufWriter::new(NamedTempFile::new_in(dir)?), Writer::default());
+    file.rewind()?;
+    rdb::read(file, None, |item| {
+        match item {
+            Item::Key(key) if key.is_of_module() => {}
+            Item::Key(key) => writer.serialized_key(key.db, &key.name, key.serialized(), key.expire_at_ms),
+            Item::Function(code) => writer.function(&code),
+            Item::Aux(name, text) => writer.aux(str::from_utf8(&name)?, &text),
+            Item::Unsupported(kind, _) => bail!("this release cannot copy {kind}"),
+        }
+        Ok(out.write_all(&writer.take())?)
+    })?;
+    out.write_all(&writer.finish())?;
+    Ok(out.into_inner()?)
 }
 
 /// Converts a backup, and rewinds `out`.

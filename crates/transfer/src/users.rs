@@ -8,6 +8,7 @@ use quorate_resp::Value;
 use crate::checkpoint::Checkpoint;
 use crate::connection::Connection;
 use crate::progress::print_line;
+use crate::translate::is_module_command;
 
 /// Creates all users with their password hashes. Skips the user that runs the import, because changing it could lock the import out.
 /// Deletes previously imported users that no longer exist on the source.
@@ -62,6 +63,12 @@ fn names_unknown_command(rule: &[u8], categories: &[Value]) -> bool {
     match rule {
         [.., b')'] | [_, b'@', b'a', b'l', b'l'] => false,
         [b'+' | b'-', b'@', name @ ..] => !categories.iter().any(|known| known.as_bytes() == Some(name)),
+        // Below cluster version 8, these commands and their categories do not exist.
+        [b'+' | b'-', name @ ..]
+            if is_module_command(name) && names_unknown_command(b"+@json", categories) =>
+        {
+            true
+        }
         [b'+' | b'-', name @ ..] => {
             name.split(|byte| *byte == b'|').next().and_then(quorate_keyspace::command::lookup).is_none()
         }

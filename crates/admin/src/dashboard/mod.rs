@@ -8,13 +8,14 @@
 //! | `files` | the page and its scripts, from `web/` |
 //! | `cluster` | the public view, with the reports of the other nodes |
 //! | `private` | the endpoints that need a user |
-//! | `values`, `queues`, `actions` | keys; queues and their jobs; retry, cancel and pause |
+//! | `values`, `documents`, `queues`, `actions` | keys; JSON documents; queues and their jobs; retry, cancel and pause |
 //! | `request`, `client`, `replies` | parameters and the cross-site check; the in-process session; RESP as JSON |
 //! | `preview` | reads replies in bounded memory |
 
 mod actions;
 mod client;
 mod cluster;
+mod documents;
 mod files;
 mod preview;
 mod private;

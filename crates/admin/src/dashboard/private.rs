@@ -138,7 +138,13 @@ async fn read(
             json!({ "slow": to_json(&client.call(&[b"SLOWLOG", b"GET", SLOWLOG_COUNT]).await?) })
         }
         Query::Keys => {
-            values::list(client, &request.text("cursor", "0"), &request.text("match", "*")).await?
+            values::list(
+                client,
+                &request.text("cursor", "0"),
+                &request.text("match", "*"),
+                &request.text("type", ""),
+            )
+            .await?
         }
         Query::Key => {
             values::describe(client, &request.required("name")?, &request.text("cursor", "0")).await?

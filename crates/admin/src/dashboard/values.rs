@@ -4,6 +4,7 @@ use anyhow::bail;
 use serde_json::{Value as Json, json};
 
 use super::client::InProcessClient;
+use super::documents;
 use super::preview::Preview;
 use super::replies::{show, show_start, to_json, to_object, truncate, url_encoded, whole_characters};
 use super::request::BadRequest;
@@ -29,10 +30,18 @@ const START: &str = "0";
 /// Some elements, and the cursor of the next page.
 type Page = (Vec<Preview>, String);
 
-/// The body of `/dashboard/keys`. A key whose name is too long for a URL has no `id`.
-pub(super) async fn list(client: &mut InProcessClient, cursor: &str, pattern: &str) -> anyhow::Result<Json> {
-    let line: [&[u8]; 6] =
-        [b"SCAN", cursor.as_bytes(), b"MATCH", pattern.as_bytes(), b"COUNT", SCAN_COUNT.as_bytes()];
+/// The body of `/dashboard/keys`. A key whose name is too long for a URL has no `id`. An empty `kind` means all types.
+pub(super) async fn list(
+    client: &mut InProcessClient,
+    cursor: &str,
+    pattern: &str,
+    kind: &str,
+) -> anyhow::Result<Json> {
+    let mut line: Vec<&[u8]> =
+        vec![b"SCAN", cursor.as_bytes(), b"MATCH", pattern.as_bytes(), b"COUNT", SCAN_COUNT.as_bytes()];
+    if !kind.is_empty() {
+        line.extend([b"TYPE", kind.as_bytes()]);
+    }
     let (found, next) = scanned(client.call(&line).await?)?;
     let commands: Vec<Vec<&[u8]>> = found
         .iter()
@@ -75,6 +84,9 @@ pub(super) async fn describe(
         "lock" => json!({ "ttl_ms": to_json(&client.call(&[b"PTTL", name]).await?) }),
         "queue" => queue(client, name).await?,
         "string" => string(client, name, position(cursor)?).await?,
+        "ReJSON-RL" => documents::describe(client, name).await?,
+        "MBbloom--" => json!({ "value": to_json(&client.call(&[b"BF.INFO", name]).await?) }),
+        "MBbloomCF" => json!({ "value": to_json(&client.call(&[b"CF.INFO", name]).await?) }),
         kind => collection(client, kind, name, cursor).await?,
     };
     found["name"] = show(name).into();

@@ -79,18 +79,30 @@ impl Writer {
 
     /// Appends a key. An expiry time of 0 means no TTL.
     pub fn key(&mut self, db: usize, key: &[u8], value: &Value, expires_at_ms: u64) {
-        self.out.push(opcode::SELECT);
-        save::put_length(&mut self.out, db as u64);
-        if expires_at_ms != 0 {
-            self.out.push(opcode::EXPIRETIME_MS);
-            self.out.extend_from_slice(&expires_at_ms.to_le_bytes());
-        }
+        self.begin_key(db as u64, expires_at_ms);
         let begin = self.out.len();
         save::put_blob(&mut self.out, key);
         let kind_at = self.out.len();
         save::put_value(&mut self.out, value, Version::V11);
         // In a file, the type byte precedes the key.
         self.out[begin..=kind_at].rotate_right(1);
+    }
+
+    /// Like [`Self::key`], for a type byte and a value from another file of this version.
+    pub fn serialized_key(&mut self, db: u64, key: &[u8], (kind, value): (u8, &[u8]), expires_at_ms: u64) {
+        self.begin_key(db, expires_at_ms);
+        self.out.push(kind);
+        save::put_blob(&mut self.out, key);
+        self.out.extend_from_slice(value);
+    }
+
+    fn begin_key(&mut self, db: u64, expires_at_ms: u64) {
+        self.out.push(opcode::SELECT);
+        save::put_length(&mut self.out, db);
+        if expires_at_ms != 0 {
+            self.out.push(opcode::EXPIRETIME_MS);
+            self.out.extend_from_slice(&expires_at_ms.to_le_bytes());
+        }
     }
 
     /// Returns the bytes appended since the last call.

@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 use super::member_ttl::{self, TtlFormat};
 use super::reader::Reader;
-use super::{Family, kind, save, stream, ziplist};
+use super::{Family, kind, module, save, stream, ziplist};
 use crate::encodings::EncodingRules;
 use crate::level::Behaviour;
 use crate::listpack::{self, Element, Text};
@@ -60,6 +60,7 @@ fn take_newer_type(
 ) -> Option<Value> {
     use Family::{Redis, Valkey};
     match (family, kind) {
+        (_, kind::MODULE) if level.has_module_types => module::take(reader),
         (Redis, kind::HASH_TTL_EARLY) => {
             member_ttl::take(reader, rules, Hash::default(), TtlFormat::Prefixed)
         }

@@ -1,6 +1,6 @@
 //! Serialization of values to RDB.
 
-use super::{Version, kind, stream};
+use super::{Version, filters, kind, module, stream};
 use crate::{
     collection::{Collection, Fields},
     listpack::{self, Appender},
@@ -28,6 +28,11 @@ pub(super) fn put_value(out: &mut Vec<u8>, value: &Value, version: Version) {
         Value::Hash(hash) => put_hash(out, hash),
         Value::SortedSet(set) => put_sorted_set(out, set),
         Value::Stream(stream) => stream::put(out, stream, version),
+        Value::Json(document) => {
+            module::put(out, module::JSON_TEXT, |out| module::put_bytes(out, &document.to_text()))
+        }
+        Value::Bloom(filter) => module::put(out, module::BLOOM, |out| filters::put_bloom(out, filter)),
+        Value::Cuckoo(filter) => module::put(out, module::CUCKOO, |out| filters::put_cuckoo(out, filter)),
     }
 }
 

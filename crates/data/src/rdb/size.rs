@@ -30,6 +30,10 @@ pub fn may_fit(value: &Value, bytes_max: usize) -> bool {
                 && sum_fits(stream.nodes().map(|node| node.listpack().len()), bytes_max)
                 && sum_fits(stream.fields_from(0).map(|field| field.len() / 8), bytes_max)
         }
+        // The encoding of `0.1` is 3 times as large as its text, and no other value's is larger.
+        Value::Json(document) => document.byte_len() / 3 <= bytes_max,
+        Value::Bloom(filter) => filter.byte_len() <= bytes_max,
+        Value::Cuckoo(filter) => filter.byte_len() <= bytes_max,
         Value::String(_) | Value::Lock(_) | Value::Queue(_) => true,
     }
 }

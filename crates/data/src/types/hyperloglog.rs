@@ -4,11 +4,10 @@
 //! estimate, whose highest bit marks it as stale. 16384 registers follow. They are either dense (6 bits each, lowest bits first) or
 //! run-length encoded (module `sparse`).
 //!
-//! 14 bits of an element's hash (module `hash`) select a register. The register holds the longest run of zeros seen in the other 50 bits,
+//! 14 bits of an element's hash select a register. The register holds the longest run of zeros seen in the other 50 bits,
 //! plus 1 (Flajolet, Fusy, Gandouet, Meunier, AofA 2007). Module `estimate` implements Ertl's estimator (arXiv:1702.01284).
 
 mod estimate;
-mod hash;
 mod sparse;
 
 use self::estimate::Histogram;
@@ -17,6 +16,8 @@ use crate::error::CommandError;
 /// Number of registers.
 pub const REGISTERS: usize = 1 << INDEX_BITS;
 
+/// Redis's seed for the hash of an element.
+const SEED: u64 = 0xadc8_3b19;
 /// Bits of a hash that choose the register.
 const INDEX_BITS: u32 = 14;
 
@@ -61,7 +62,7 @@ pub struct RegisterUpdate {
 impl RegisterUpdate {
     /// Hashes an element.
     pub fn of(element: &[u8]) -> Self {
-        let hash = hash::murmur64a(element);
+        let hash = super::murmur::murmur64a(element, SEED);
         let run = (hash >> INDEX_BITS | 1 << RUN_BITS).trailing_zeros();
         Self { index: (hash as usize % REGISTERS) as u16, value: run as u8 + 1 }
     }

@@ -205,6 +205,22 @@ impl Str {
         self.bytes_mut(end)[offset..end].copy_from_slice(part);
     }
 
+    /// Shortens the string to at most `len` bytes.
+    pub fn truncate(&mut self, len: usize) {
+        if len >= self.len() {
+            return;
+        }
+        match &mut self.0 {
+            Repr::Heap(bytes) if len > INLINE_BYTES_MAX => {
+                let bytes = Arc::make_mut(bytes);
+                bytes.truncate(len);
+                // Undoing a small append must not reallocate.
+                bytes.shrink_to(len + 2 * len.min(SPARE_BYTES_MAX));
+            }
+            _ => *self = Self::raw(self.bytes(&mut [0; _])[..len].to_vec()),
+        }
+    }
+
     /// Pads the string with zeros to at least `len_min` bytes and returns them for writing. Shared bytes are copied first.
     ///
     /// From then on, `OBJECT ENCODING` reports `raw`.

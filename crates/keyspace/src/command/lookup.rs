@@ -9,7 +9,7 @@ use super::server::debug;
 use super::{Command, Control, Props, table};
 
 /// The size of the index. At most half of the buckets are used.
-const BUCKETS: usize = 1024;
+const BUCKETS: usize = table::HASH_BUCKETS;
 
 /// The longest part of a command line that an error quotes.
 const QUOTED_LEN_MAX: usize = 128;
@@ -101,7 +101,17 @@ pub fn resolve(args: &[&[u8]]) -> Result<&'static Command, CommandError> {
 
 /// Like [`resolve`], at a cluster version: a command that needs a later version does not exist.
 pub(crate) fn resolve_at(level: &Behaviour, args: &[&[u8]]) -> Result<&'static Command, CommandError> {
-    check_level(level, args, resolve(args)?)
+    match resolve(args) {
+        Ok(command) => check_level(level, args, command),
+        Err(error) => Err(unknown_at(level, args).unwrap_or(error)),
+    }
+}
+
+/// The error for a line whose command is [not known](Command::is_known_at) at a cluster version, whatever its arguments are.
+#[cold]
+#[must_use]
+pub fn unknown_at(level: &Behaviour, args: &[&[u8]]) -> Option<CommandError> {
+    (!lookup(args.first()?)?.is_known_at(level)).then(|| unknown_command(args))
 }
 
 /// Like [`resolve_at`], for a command in the log, which may be internal.
@@ -123,7 +133,7 @@ fn check_level(
     }
     Err(if command.short_name().len() < command.name.len() {
         let container = lookup(args[0]).expect("the container of a resolved subcommand exists");
-        unknown_subcommand(container, args[1])
+        unknown_at(level, args).unwrap_or_else(|| unknown_subcommand(container, args[1]))
     } else {
         unknown_command(args)
     })

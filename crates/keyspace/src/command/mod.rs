@@ -5,7 +5,7 @@
 //!
 //! | subject | modules |
 //! |---|---|
-//! | specification | `spec` (the types of a record), [`table`] (the records), `lookup`, [`compatibility`] |
+//! | specification | `spec` (the types of a record), [`table`] (the records), `lookup`, [`compatibility`], [`modules`] |
 //! | whether and where a command runs | [`admission`], `permissions`, `routing` |
 //! | invocation | `invoke`, `reply` |
 //! | handlers | `types`, `generic`, `scripts`, `patterns`, `server`, `internal` (also two-phase commit and slot migration) |
@@ -16,6 +16,7 @@ pub(crate) mod generic;
 pub(crate) mod internal;
 pub(crate) mod invoke;
 mod lookup;
+pub mod modules;
 pub(crate) mod patterns;
 pub(crate) mod permissions;
 pub(crate) mod reply;
@@ -28,7 +29,7 @@ pub(crate) mod types;
 
 pub use self::lookup::{
     Internal, control_of, has_props, lookup, lookup_internal, lookup_session_only, named, resolve,
-    unknown_command, unknown_subcommand,
+    unknown_at, unknown_command, unknown_subcommand,
 };
 pub(crate) use self::lookup::{resolve_at, resolve_logged, resolve_read, subcommand};
 pub(crate) use self::patterns::cache_leases::is_lease_command;

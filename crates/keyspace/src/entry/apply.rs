@@ -18,6 +18,7 @@ use crate::command::patterns::idempotent_retries::{RequestId, request_hash};
 use crate::command::reply::recorded_reply::ReplyFormat;
 use crate::command::reply::{CommandStart, Reply};
 use crate::command::{Change, Props};
+use crate::entry::atomic::Atomicity;
 use crate::entry::batch::{Args, BatchError, BatchReader, Element, Header, SHARDED_EPOCH, Step, Watch};
 use crate::state::blocked_clients::BlockedId;
 use crate::state::change_capture::ORIGIN_BACKLOG_FULL;
@@ -642,7 +643,14 @@ impl Keyspace {
             return replies.write(host, |reply| reply.reject(Some(exec), CallContext::Client, &error));
         }
         // Fencing tokens are checked before the first step, so that no effect happens without a valid claim (R63).
-        let lacks_claim = |step: &Step<'_>| matches!(step, Step::Command { db, args } if self.lacks_claim_for(*db, self.effective_line(args)));
+        let mut atomicity = Atomicity::default();
+        let lacks_claim = |step: &Step<'_>| {
+            let Step::Command { db, args } = step else { return false };
+            let args = self.effective_line(args);
+            let Some(command) = command::named(args) else { return false };
+            atomicity.note(command);
+            self.lacks_claim_for(*db, command, args)
+        };
         if steps.iter().any(lacks_claim) && !is_injected(Bug::FencingTokenUnchecked) {
             return replies
                 .write(host, |reply| reply.reject(Some(exec), CallContext::Client, &EXEC_NO_CLAIM));
@@ -661,7 +669,7 @@ impl Keyspace {
         }
         let (n, mut only_reads, mut measured) = (replies.n as u64, false, 0);
         let seed_of = |i: usize| Random::for_command(seed, n, 1 + i as u64);
-        if let Some(error) = self.failure_of_atomic(steps, &seed_of) {
+        if let Some(error) = self.failure_of_atomic(steps, atomicity, &seed_of) {
             return replies.write(host, |reply| reply.reject(Some(exec), CallContext::Client, &error));
         }
         replies.write(host, |reply| {
@@ -689,8 +697,8 @@ impl Keyspace {
     }
 
     /// Whether a command names an invalid fencing token.
-    fn lacks_claim_for(&self, db: usize, args: &[&[u8]]) -> bool {
-        let ([_, key, token, ..], Some(command)) = (args, command::named(args)) else { return false };
+    fn lacks_claim_for(&self, db: usize, command: &command::Command, args: &[&[u8]]) -> bool {
+        let [_, key, token, ..] = args else { return false };
         if command.effects.change == Change::AdvanceGroup {
             return self.level().supports_once && !self.is_subscriber_position(db, args);
         }

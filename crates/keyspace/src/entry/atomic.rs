@@ -15,13 +15,22 @@ use crate::state::keyspace::Keyspace;
 /// Only an error matters in a dry run, and that is written whole.
 const REPLY_BYTES_MAX: usize = 1 << 20;
 
-/// The failures that discard a transaction.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Discards {
-    /// It has ATOMIC.
-    AnyFailure,
-    /// It has an acknowledgement, and a follow-up job that would otherwise be lost.
-    RefusedJob,
+/// The commands of a transaction that decide which failures discard it.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Atomicity {
+    /// Any failure discards it.
+    has_atomic: bool,
+    /// With both of these, a refused follow-up job discards it. That job would otherwise be lost.
+    acknowledges: bool,
+    has_follow_up: bool,
+}
+
+impl Atomicity {
+    pub(super) fn note(&mut self, command: &Command) {
+        self.has_atomic |= command.has(Props::ROLLS_BACK);
+        self.acknowledges |= matches!(command.effects.change, Change::FinishJobs | Change::AdvanceGroup);
+        self.has_follow_up |= adds_job(command);
+    }
 }
 
 fn adds_job(command: &Command) -> bool {
@@ -29,31 +38,20 @@ fn adds_job(command: &Command) -> bool {
 }
 
 impl Keyspace {
-    fn discards(&self, steps: &[Step<'_>]) -> Option<Discards> {
-        let (mut acknowledges, mut has_follow_up) = (false, false);
-        for step in steps {
-            let Step::Command { args, .. } = step else { continue };
-            let Some(command) = command::named(self.effective_line(args)) else { continue };
-            if command.has(Props::ROLLS_BACK) {
-                return Some(Discards::AnyFailure);
-            }
-            acknowledges |= matches!(command.effects.change, Change::FinishJobs | Change::AdvanceGroup);
-            has_follow_up |= adds_job(command);
-        }
-        (acknowledges && has_follow_up).then_some(Discards::RefusedJob)
-    }
-
     /// The reply to EXEC if the transaction must be discarded. Changes nothing.
     pub(super) fn failure_of_atomic(
         &mut self,
         steps: &[Step<'_>],
+        atomicity: Atomicity,
         seed_of: &dyn Fn(usize) -> u64,
     ) -> Option<CommandError> {
         // With an undo log, this is already a dry run, which looks for keys of other shards.
         if !self.level().identifies_jobs || self.can_undo() || is_injected(Bug::FailedTransactionStays) {
             return None;
         }
-        let discards = self.discards(steps)?;
+        if !(atomicity.has_atomic || atomicity.acknowledges && atomicity.has_follow_up) {
+            return None;
+        }
         let failure = self.dry_run(|keyspace| {
             steps.iter().enumerate().find_map(|(i, step)| {
                 let Step::Command { db, args } = step else { return None };
@@ -61,7 +59,7 @@ impl Keyspace {
                 let reply = Reply::new(&mut out, Protocol::Resp2).bounded(keyspace.level());
                 keyspace.execute(*db, args, seed_of(i), &mut reply.limited(REPLY_BYTES_MAX));
                 let counts = || {
-                    discards == Discards::AnyFailure
+                    atomicity.has_atomic
                         || command::named(keyspace.effective_line(args)).is_some_and(adds_job)
                 };
                 (out.starts_with(b"-") && counts()).then_some(out)

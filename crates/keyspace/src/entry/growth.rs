@@ -36,11 +36,15 @@ pub(crate) fn may_store_much(args: &[&[u8]]) -> bool {
         && unwrap_once(args).first().is_some_and(|name| has_props(name, Props::STORES_MUCH))
 }
 
-/// The size of a value, extrapolated from `fields_max` of its fields. With all of them, it is a lower bound of its memory.
+/// The size of a value, extrapolated from `fields_max` of its fields. With all of them, it is a lower bound of its memory. A
+/// document or a filter counts with its logical size.
 fn content_bytes(value: &Value, fields_max: usize) -> usize {
     let contents = match (value, value.parts()) {
         (Value::Stream(_) | Value::Queue(_), _) => 0,
         (Value::List(list), _) => list.len() + list.element_bytes(),
+        (Value::Json(document), _) => document.byte_len(),
+        (Value::Bloom(filter), _) => filter.byte_len(),
+        (Value::Cuckoo(filter), _) => filter.byte_len(),
         (_, Parts::String(string)) => string.len(),
         _ if fields_max == 0 => 0,
         (_, Parts::Collection(collection)) => {

@@ -38,7 +38,8 @@ impl Keyspace {
     pub(super) fn disposition_of(&self, element: &Element<'_>) -> Disposition {
         let (mut may_reroute, mut reroutes) = (false, false);
         for args in lines(element).map(unwrap_once) {
-            let Some(command) = resolve_any(args) else { continue };
+            let known = resolve_any(args).filter(|command| command.is_known_at(self.level()));
+            let Some(command) = known else { continue };
             if self.has_txn_locks() && self.needs_locked_keys(command, args) {
                 return Disposition::Conflict;
             }

@@ -12,10 +12,13 @@ use crate::command::invoke::meter::CallContext;
 use crate::command::invoke::panic_isolation::contain;
 use crate::command::reply::{CommandStart, Reply};
 use crate::command::scripts::read_only::Reader;
-use crate::command::{self, Command, Control, Flags, Handler, Props};
+use crate::command::{self, Command, Control, Flags, Group, Handler, Props};
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::retention::measure::estimate;
 use crate::state::table::GROUP;
+
+/// The estimate for a reply that the size of its key does not bound.
+const UNBOUNDED_BYTES: usize = 1 << 30;
 
 /// Whether a command other than a script only reads, and does so in the same way inside and outside the log.
 fn is_plain_read(command: &Command) -> bool {
@@ -97,6 +100,7 @@ impl Keyspace {
     pub fn reply_estimate(&self, db: usize, key: &[u8], command: &Command, args: &[&[u8]]) -> usize {
         let record = self.databases.get(db).and_then(|database| database.table.get(self.hash(key), key));
         let is_fast = command.flags.contains(Flags::FAST);
+        let is_lookup = is_fast || command.group.module().is_some() && !command.has(Props::HEAVY);
         record.map_or(0, |record| match &record.value {
             Value::Hash(hash) if is_fast => args
                 .iter()
@@ -105,6 +109,13 @@ impl Keyspace {
                 .map(<[u8]>::len)
                 .sum(),
             Value::List(_) | Value::Set(_) | Value::SortedSet(_) | Value::Stream(_) if is_fast => 0,
+            Value::Bloom(_) | Value::Cuckoo(_) if is_lookup => 0,
+            // Matches may contain each other, and formatting options are repeated for each element.
+            Value::Json(_)
+                if command.group == Group::Json && args.len() > 3 || command.searches_document(args) =>
+            {
+                UNBOUNDED_BYTES
+            }
             value => estimate(value),
         })
     }

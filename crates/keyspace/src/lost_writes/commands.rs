@@ -11,6 +11,7 @@ use crate::command::invoke::context::WriteCtx;
 use crate::command::routing::unwrap_once;
 use crate::command::{Change, Command, Effects, Nested, Props, Repeat, named};
 use crate::entry::batch::{Element, Step};
+use crate::psync::documents::JsonLines;
 use crate::state::deferred_effects::{DbKey, Mark};
 use crate::state::keyspace::{DATABASES_SETTING, Keyspace};
 use crate::state::renames::RENAMES_PREFIX;
@@ -24,6 +25,7 @@ pub(super) struct Cause<'a> {
     pub(super) db: usize,
     pub(super) args: &'a [&'a [u8]],
     pub(super) random: Random,
+    pub(super) json: JsonLines<'a>,
 }
 
 impl WriteCtx<'_> {
@@ -61,11 +63,15 @@ impl WriteCtx<'_> {
                 }
             });
         }
-        let mut cause = Cause { name, effects, repeat, db, args, random: self.random() };
+        let mut cause =
+            Cause { name, effects, repeat, db, args, random: self.random(), json: JsonLines::default() };
         let result = if command.is_script() { self.call_lost_script(run) } else { run(self) };
         self.keyspace.with_journal(|keyspace, journal| {
             if repeat == Repeat::Elements && is_injected(Bug::LostWritesOmitEffects) {
                 journal.touched.clear();
+            }
+            if repeat == Repeat::BloomItems && result.is_ok() {
+                keyspace.touch_filter(journal, db, args[1]);
             }
             keyspace.put_changes(journal, &mut cause);
             if result.is_ok() && !journal.deferred().in_inherited_job {
@@ -126,6 +132,7 @@ impl Keyspace {
             db: 0,
             args: &[],
             random: Random::new(0),
+            json: JsonLines::default(),
         };
         self.with_journal(|keyspace, journal| keyspace.put_changes(journal, &mut cause));
     }

@@ -2,31 +2,38 @@
 
 use quorate_data::encodings::EncodingRules;
 use quorate_data::number::parse_i64;
-use quorate_data::types::queue::State;
+use quorate_data::types::queue::{Job, State};
 use quorate_data::value::Value;
 use quorate_script::Sha;
 
+use super::checks::is_unchanged;
 use super::commands::Cause;
 use super::keys::KeyChange;
 use super::streams::PRELUDE;
 use super::strings::text_of;
 use crate::command::{Change, Options, Region, Repeat};
-use crate::state::deferred_effects::{Condition, DeferredEffects, Mark};
+use crate::psync::documents::slices;
+use crate::state::deferred_effects::{Condition, DeferredEffects, Mark, StartOfKey};
 
 /// The arguments are a command, without its key, that must return 0.
 const LACKS: &[u8] = b"return redis.pcall(ARGV[1], KEYS[1], unpack(ARGV, 2)) == 0";
-/// The start of the next two scripts, whose first argument is an expiry time or 0.
+/// The start of the next three scripts, whose first argument is an expiry time or 0.
 const EXPIRED: &[u8] = b"local now = redis.call('TIME') \
     local expired = ARGV[1] ~= '0' and now[1] * 1000 + now[2] / 1000 >= tonumber(ARGV[1]) ";
 /// The other arguments are a command, without its key, that must find something.
 const HAS: &[u8] = b"local found = redis.pcall(ARGV[2], KEYS[1], unpack(ARGV, 3)) \
     return expired or type(found) == 'number' and (found > 0 or ARGV[2] == 'LPOS')";
+/// The other arguments are checks.
+const SAME_PATHS: &str = concat!(
+    is_unchanged!(),
+    "return is_unchanged(2, #ARGV) or expired and redis.call('EXISTS', KEYS[1]) == 0"
+);
 /// The other argument is the SHA-1 of the string.
 const EQUALS: &[u8] = b"local text = redis.pcall('GET', KEYS[1]) \
     if type(text) == 'string' then return redis.sha1hex(text) == ARGV[2] end return expired and not text";
-/// The arguments are the ID of a job, its number of attempts, and its due time or nothing.
+/// The arguments are the UID or ID of a job, its number of attempts, its due time or nothing, and its ID.
 const IS_OPEN: &[u8] = b"local job = redis.pcall('QINFO', KEYS[1], 'ID', ARGV[1]) \
-    return job and field(job, 'tries') == tonumber(ARGV[2]) and field(job, 'state') ~= 'done' \
+    return job and field(job, 'id') == ARGV[4] and field(job, 'tries') == tonumber(ARGV[2]) and field(job, 'state') ~= 'done' \
     and (ARGV[3] == '' or field(job, 'due-ms') == tonumber(ARGV[3]))";
 /// The arguments are a consumer group, its position, and optionally an entry that must exist.
 const IS_AT: &[u8] = b"return position(ARGV[1]) == ARGV[2] and (not ARGV[3] or #redis.call('XRANGE', KEYS[1], ARGV[3], ARGV[3]) > 0)";
@@ -38,6 +45,12 @@ impl KeyChange<'_> {
             source: source.concat(),
             args: args.iter().map(|arg| arg.to_vec()).collect(),
         }
+    }
+
+    pub(super) fn passes(&self, checks: &[Vec<u8>], expiry_ms: u64) -> Option<Condition> {
+        let expiry = expiry_ms.to_string();
+        let args = [vec![expiry.as_bytes()], slices(checks)].concat();
+        (!checks.is_empty()).then(|| self.condition(&[EXPIRED, SAME_PATHS.as_bytes()], &args))
     }
 
     fn is_missing(&self) -> Condition {
@@ -94,6 +107,10 @@ impl Cause<'_> {
         let (old, is_source) = (change.values().0, self.args.get(1) == Some(&&*change.at.1));
         let if_new = || (!change.old.existed).then(|| change.is_missing());
         Vec::from_iter(match self.effects.change {
+            _ if let Repeat::Json(write) = self.repeat => {
+                let checks = self.json.of(write, self.args, &change.at.1).checks(old, change.values().1);
+                change.passes(&checks, change.old.expiry_ms)
+            }
             _ if self.has_option("FNX") => {
                 return self.fields().map(|field| change.condition(&[LACKS], &[b"HEXISTS", field])).collect();
             }
@@ -131,6 +148,28 @@ impl Cause<'_> {
 }
 
 impl DeferredEffects {
+    /// The client has not stated the `conditions` of a JSON write, so they must not skip only a part of its transaction.
+    pub(super) fn note_documents(
+        &mut self,
+        cause: &Cause<'_>,
+        changes: &[KeyChange<'_>],
+        conditions: &[Condition],
+    ) {
+        let mut conditions = conditions.iter().peekable();
+        for change in changes.iter().filter(|_| self.acknowledgements.is_some()) {
+            let own = conditions.next_if(|condition| condition.at.as_ref() == Some(change.at));
+            let start = self.starts.entry(change.at.clone()).or_insert_with(|| {
+                let document = change.values().0.filter(|old| matches!(old, Value::Json(_))).cloned();
+                Some(StartOfKey { document, expiry_ms: change.old.expiry_ms, ..StartOfKey::default() })
+            });
+            if let (Repeat::Json(write), Some(start)) = (cause.repeat, start) {
+                let line = cause.json.of(write, cause.args, &change.at.1);
+                let checks = line.checks_at_start(own.map_or(&[], |own| &own.args[1..]), start);
+                self.start_conditions.extend(change.passes(&checks, start.expiry_ms));
+            }
+        }
+    }
+
     /// A script that sets a key with NX, and does not write it again, uses it as a request ID. The rest of the script depends on it.
     pub(super) fn note_request_id(&mut self, cause: &Cause<'_>, changes: &[KeyChange<'_>], start: Mark) {
         if cause.repeat != Repeat::Expiry {
@@ -165,7 +204,9 @@ impl DeferredEffects {
             (Change::IncrementField, Some(Value::Hash(hash))) => {
                 return self.counters.extend(hash.get(rules, cause.args[2]).and_then(number));
             }
-            (Change::Set | Change::SetFields, _) if !change.old.existed && is_id(&change.at.1) => {
+            (Change::Set | Change::SetFields, _) | (_, Some(Value::Json(_)))
+                if !change.old.existed && is_id(&change.at.1) =>
+            {
                 Some(change.is_missing())
             }
             (Change::SetFields, _) => {
@@ -215,14 +256,18 @@ impl DeferredEffects {
         let Some((base, job)) = changed.base.as_ref().and_then(|base| Some((base, base.job(number)?))) else {
             return self.unless_skipped(changed.additions.get(&number));
         };
-        let is_unambiguous =
-            job.saga.is_none() && job.schedule.is_empty() && base.resolve_id(&job.id()) == [job.number];
+        // The target may have a later job with the same ID.
+        let has_uid = self.has_job_uids && !self.written_jobs.contains(&(number, job.name.clone()));
+        let lookup = if has_uid { Job::uid(number).into_bytes() } else { job.id() };
+        let is_unambiguous = job.saga.is_none()
+            && job.schedule.is_empty()
+            && (has_uid || base.resolve_id(&job.id()) == [job.number]);
         // The redelivery of an unstarted claim changes only the due time.
         let due_ms = job.request.map(|_| job.due_ms.to_string()).unwrap_or_default();
         is_unambiguous.then(|| {
             change.condition(
                 &[PRELUDE, IS_OPEN],
-                &[&job.id(), job.tries.to_string().as_bytes(), due_ms.as_bytes()],
+                &[&lookup, job.tries.to_string().as_bytes(), due_ms.as_bytes(), &job.id()],
             )
         })
     }

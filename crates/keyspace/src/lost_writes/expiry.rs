@@ -5,6 +5,7 @@ use quorate_data::types::queue::Queue;
 use quorate_data::value::Value;
 use quorate_script::Sha;
 
+use super::checks::check_reply;
 use super::streams::PRELUDE;
 use crate::state::deferred_effects::{Condition, DbKey};
 
@@ -26,6 +27,11 @@ const SAME_ELEMENTS: &[u8] =
     local other = paired and words[i + 1] or read == 'LRANGE' and i or '' \
     if read == 'ZRANGE' then other = struct.pack('<d', tonumber(other) + 0) end \
     sum = sum - tonumber(redis.sha1hex(words[i] .. ' ' .. other):sub(1, 7), 16) end return sum == 0 end";
+/// Compares the SHA-1 of a command's text, or of the integers in its reply.
+const SAME_REPLY: &[u8] = b"local function is_same(read, sha) local reply, numbers = redis.pcall(read, KEYS[1]), {} \
+    if type(reply) == 'table' then for _, part in ipairs(reply) do \
+    if type(part) == 'number' then numbers[#numbers + 1] = part end end reply = table.concat(numbers, ' ') end \
+    return redis.sha1hex(reply) == sha end";
 const SAME_ENTRIES: &[u8] = b"local function is_same(id, length) return last() == id and redis.call('XLEN', KEYS[1]) <= length + 0 end";
 /// The arguments are the number of unfinished and dead-letter jobs, and a job number beyond them.
 const SAME_JOBS: &[u8] = b"local function is_same(count, beyond) local counts = redis.pcall('QINFO', KEYS[1]) \
@@ -72,6 +78,16 @@ pub(super) fn may_expire(at: &DbKey, value: &Value, old_ms: u64, new_ms: u64) ->
             return Some(condition(at, &[PRELUDE, SAME_ENTRIES], old_ms, new_ms, &args));
         }
         Value::Queue(queue) => return Some(queue_may_expire(at, queue, new_ms)),
+        Value::Json(document) => {
+            let args = format!("JSON.GET {}", Sha::of(&document.to_text()));
+            return Some(condition(at, &[SAME_REPLY], old_ms, new_ms, &args));
+        }
+        Value::Bloom(_) | Value::Cuckoo(_) => {
+            let read = if matches!(value, Value::Bloom(_)) { "BF.INFO" } else { "CF.INFO" };
+            let [_, sha, _] = check_reply(value, &[read.as_bytes()]);
+            let args = format!("{read} {}", sha.escape_ascii());
+            return Some(condition(at, &[SAME_REPLY], old_ms, new_ms, &args));
+        }
         Value::Lock(_) => return None,
     };
     // Members with a TTL may be gone at the target.

@@ -140,6 +140,13 @@ impl Journal {
         }
     }
 
+    /// Makes a whole transaction depend on the conditions of its JSON writes.
+    pub(super) fn guard_documents(&mut self, start: Mark) {
+        self.deferred().starts.clear();
+        let conditions = std::mem::take(&mut self.deferred().start_conditions);
+        self.guard(start, Guard::All, &conditions);
+    }
+
     /// Replaces the events from `start` on by a script that first checks the conditions. Commands that fit no script stay unconditional.
     pub(super) fn guard(
         &mut self,
@@ -244,6 +251,7 @@ impl Keyspace {
     #[cold]
     pub(crate) fn end_lost_transaction(&mut self, start: Mark) {
         if let Some(journal) = self.journal() {
+            journal.guard_documents(start);
             journal.deferred().has_reads = false;
             let conditions = journal.deferred().acknowledgements.take().unwrap_or_default();
             journal.guard(start, Guard::Any, &Option::<Vec<_>>::from_iter(conditions).unwrap_or_default());

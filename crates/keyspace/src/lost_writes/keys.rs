@@ -12,6 +12,7 @@ use quorate_script::Sha;
 
 use super::commands::Cause;
 use super::expiry::{SUSPENDED_MS, field_may_expire, may_expire, queue_may_expire};
+use super::modules::{put_filter, put_items, put_json};
 use super::strings::put_string;
 use super::{SCRIPT_ARGS_MAX, fits_script};
 use crate::command::{Change, Repeat};
@@ -148,6 +149,9 @@ impl Keyspace {
                 }
             });
             journal.deferred().streams.remove(at);
+            if has_ttl && journal.deferred().acknowledgements.is_some() {
+                journal.deferred().starts.insert(at.clone(), None);
+            }
             *old = OldKey::default();
         }
         let mut changes =
@@ -179,6 +183,9 @@ impl Keyspace {
             Repeat::Value => changes.iter().for_each(|change| self.put_value(journal, cause, change)),
             Repeat::Rename => self.put_rename(journal, cause, &changes),
             Repeat::Expiry => changes.iter().for_each(|change| self.put_expiry(journal, cause, change)),
+            Repeat::Json(write) => changes.iter().for_each(|change| put_json(journal, cause, write, change)),
+            Repeat::Filter(write) => put_filter(journal, cause, write, &changes[0]),
+            Repeat::BloomItems => put_items(journal, cause, &changes[0]),
             Repeat::Verbatim => {
                 changes[0].write_within(journal, |out| out.line(&cause.name.to_uppercase(), &cause.args[2..]))
             }
@@ -194,6 +201,7 @@ impl Keyspace {
         }
         let mut conditions =
             Vec::from_iter(changes.iter().flat_map(|change| cause.conditions(change, in_script)));
+        journal.deferred().note_documents(cause, &changes, &conditions);
         if cause.repeat == Repeat::Expiry {
             // Only the last event is conditional. The script would contain the payload of the one before twice.
             start.events = start.events.max(journal.events.len().saturating_sub(1));

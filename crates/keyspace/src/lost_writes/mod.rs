@@ -14,15 +14,20 @@
 //! | `expiry` | the condition of a TTL that ends earlier |
 //! | `keys` | the change of one key and its TTL; locks |
 //! | `strings` | conditional writes, counters and unions |
+//! | `modules` | JSON documents and filters |
+//! | `checks`, `filters` | what their writes have relied on |
 //! | `queues`, `streams` | the net change of a job queue or a stream |
 
 mod additions;
+pub(crate) mod checks;
 mod commands;
 mod conditions;
 mod consumed;
 mod expiry;
+mod filters;
 mod guard;
 mod keys;
+pub(crate) mod modules;
 mod overwrites;
 pub(crate) mod queues;
 mod retries;
@@ -61,9 +66,11 @@ impl LostWrites {
     /// Starts from the last state that both timelines share. `now_ms` is the current Unix time.
     #[must_use]
     pub fn new(mut keyspace: Keyspace, now_ms: u64) -> Self {
+        let has_job_uids = keyspace.level().identifies_jobs;
         let shared_token = if keyspace.meta.sessions.len() > 0 { keyspace.meta.last_token } else { 0 };
         let journal = keyspace.observers.journal.insert(Box::default());
-        journal.deferred = Some(DeferredEffects { now_ms, shared_token, ..DeferredEffects::default() });
+        journal.deferred =
+            Some(DeferredEffects { now_ms, shared_token, has_job_uids, ..DeferredEffects::default() });
         journal.keeps_values = true;
         Self(keyspace)
     }

@@ -293,7 +293,8 @@ impl Keyspace {
         changes: &[KeyChange<'_>],
     ) {
         let (events, members) = (start.events..journal.events.len(), cause.members());
-        let is_move = cause.repeat != Repeat::Value && changes.len() == 2;
+        let is_per_key = matches!(cause.repeat, Repeat::Value | Repeat::Json(_));
+        let is_move = !is_per_key && changes.len() == 2;
         let is_dependent = journal.deferred().depends_on_data(cause);
         for (change, at) in changes.iter().zip(events.start..) {
             let deferred = journal.deferred();
@@ -326,9 +327,7 @@ impl Keyspace {
                 }
             } else {
                 let is_own = cause.repeat == Repeat::Value && events.len() == changes.len();
-                if cause.repeat == Repeat::Rename
-                    || cause.repeat == Repeat::Value && !is_own && changes.len() > 1
-                {
+                if cause.repeat == Repeat::Rename || is_per_key && !is_own && changes.len() > 1 {
                     // The effect writes other keys too.
                     earlier.conflicting.append(&mut earlier.replacing);
                 }

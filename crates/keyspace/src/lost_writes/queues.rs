@@ -26,10 +26,11 @@ const REPLACE_OR_MERGE: &[u8] = b"if redis.sha1hex(redis.call('DUMP', KEYS[1]) o
     local at, failure = 3 while ARGV[at] do local last = at + ARGV[at] + 1 \
     local reply = ARGV[at + 1] ~= '' and redis.call('SISMEMBER', KEYS[2], ARGV[at + 1]) == 1 or redis.pcall(unpack(ARGV, at + 2, last)) \
     if type(reply) == 'table' and reply.err then failure = reply end at = last + 1 end return failure";
-/// The second key has the skipped additions. The arguments are both payloads, and pairs of an addition and its job's number.
-const MERGE_UNLESS_SKIPPED: &[u8] = b"local jobs = {} for i = 3, #ARGV, 2 do \
+/// The second key has the skipped additions. The arguments are both payloads, the cancelled jobs, and pairs of an addition and
+/// its job's number.
+const MERGE_UNLESS_SKIPPED: &[u8] = b"local jobs = {} for i = 4, #ARGV, 2 do \
     if redis.call('SISMEMBER', KEYS[2], ARGV[i]) == 1 then jobs[#jobs + 1] = ARGV[i + 1] end end \
-    return redis.call('RESTORE', KEYS[1], 0, ARGV[1], 'MERGE', ARGV[2], 'EXCEPT', table.concat(jobs, ','))";
+    return redis.call('RESTORE', KEYS[1], 0, ARGV[1], 'MERGE', ARGV[2], 'CANCELLED', ARGV[3], 'EXCEPT', table.concat(jobs, ','))";
 /// The most commands that [`REPLACE_OR_MERGE`] is given.
 const MERGED_MAX: usize = 10_000;
 
@@ -88,6 +89,13 @@ impl DeferredEffects {
         });
         changed.is_processed |=
             command != Change::AddJob || numbers.iter().any(|number| !added.contains(number));
+        if let (Change::ManageJobs, Some(base), Some(old)) = (command, &changed.base, old) {
+            changed.cancelled.extend(numbers.iter().copied().filter(|number| {
+                base.job(*number).is_some()
+                    && new.job(*number).is_none()
+                    && !old.job(*number).is_some_and(Job::is_done)
+            }));
+        }
         if self.in_inherited_job {
             changed.derived_jobs.extend(added);
         } else {
@@ -148,6 +156,12 @@ impl Keyspace {
     pub(super) fn put_queue(&self, out: &mut KeyWriter<'_>, changed: ChangedQueue, new: &Queue) {
         let (empty, now_ms) = (Queue::default(), out.journal.deferred().now_ms);
         let base = changed.base.as_ref().unwrap_or(&empty);
+        if !out.journal.deferred().is_finished {
+            let added =
+                changed.jobs.union(&changed.derived_jobs).filter(|number| base.job(**number).is_none());
+            let named = added.filter_map(|number| new.job(*number)).filter(|job| !job.name.is_empty());
+            out.journal.deferred().written_jobs.extend(named.map(|job| (job.number, job.name.clone())));
+        }
         let mut lines = settings(out.key, base.settings(), new.settings());
         if lines.is_empty() && changed.jobs.is_empty() && changed.base.is_some() {
             return;
@@ -166,14 +180,13 @@ impl Keyspace {
             lines.extend(line);
             additions.resize(lines.len(), changed.additions.get(number));
         }
-        // QADD cannot name an owner or an absolute time. A later merge would not recognize its jobs.
+        // QADD cannot name an owner or an absolute time. A later merge would not recognize its jobs. A numeric name may equal an ID that
+        // the target has generated.
         let is_plain = |job: &Job| {
             job.task.caller.is_none()
                 && job.due_ms <= now_ms
                 && job.after.is_empty()
-// It may equal an ID that the target has generated.
-&& !(self.level().identifies_jobs && parse_i64(&job.name).is_some())
-
+                && !(self.level().identifies_jobs && parse_i64(&job.name).is_some())
                 && job.details().inputs.is_empty()
         };
         let is_exact = out.journal.deferred().is_finished
@@ -211,11 +224,13 @@ impl Keyspace {
                 let resumes = base.settings().is_paused && !new.settings().is_paused;
                 let (before, after) = lines[..setting_count].split_at(setting_count - usize::from(resumes));
                 before.iter().for_each(|line| out.journal.line(out.db, &line.words()));
+                let cancelled =
+                    Vec::from_iter(changed.cancelled.iter().map(u64::to_string)).join(",").into_bytes();
                 if optional.0.is_empty() || old.len() + own.len() > SCRIPT_BYTES_MAX {
-                    out.line("RESTORE", &[b"0", &own, b"MERGE", &old]);
+                    out.line("RESTORE", &[b"0", &own, b"MERGE", &old, b"CANCELLED", &cancelled]);
                 } else {
-                    let head: [&[u8]; 7] =
-                        [b"EVAL", MERGE_UNLESS_SKIPPED, b"2", out.key, &skipped, &own, &old];
+                    let head: [&[u8]; 8] =
+                        [b"EVAL", MERGE_UNLESS_SKIPPED, b"2", out.key, &skipped, &own, &old, &cancelled];
                     out.journal.line(out.db, &[&head[..], &optional.words()].concat());
                 }
                 return after.iter().for_each(|line| out.journal.line(out.db, &line.words()));

@@ -104,6 +104,7 @@ impl Keyspace {
     #[cold]
     pub(crate) fn end_lost_request(&mut self, start: Mark, (session, n): (u64, u64), user: u64, hash: u64) {
         self.with_journal(|_, journal| {
+            journal.guard_documents(start);
             journal.deferred().request = None;
             let args = format!("{session} {n} {user:x} {hash:x}").split(' ').map(Into::into).collect();
             journal.guard(

@@ -58,6 +58,7 @@ pub struct RdbFile {
     omitted: u64,
     /// Streams that lose their settings or producers.
     streams: u64,
+    needs_module: bool,
     /// The log time at the start of the full sync.
     time_ms: u64,
     member_ttls: MemberTtls,
@@ -75,6 +76,7 @@ impl RdbFile {
             writer,
             omitted: 0,
             streams: 0,
+            needs_module: false,
             time_ms: keyspace.time_ms(),
             member_ttls: MemberTtls::default(),
         }
@@ -88,6 +90,7 @@ impl RdbFile {
                 continue;
             }
             self.writer.key(db, record.key.as_bytes(), &record.value, record.expire_at_ms());
+            self.needs_module |= record.value.module().is_some();
             self.streams += u64::from(has_stream_settings(&record.value, self.time_ms));
             if record.value.expirations().is_some() {
                 self.member_ttls.records.push((db, record));
@@ -100,6 +103,12 @@ impl RdbFile {
     #[must_use]
     pub fn is_incomplete(&self) -> bool {
         self.omitted + self.streams > 0
+    }
+
+    /// Whether the keys so far include a JSON document or a filter, which a Redis without that module cannot load.
+    #[must_use]
+    pub fn needs_module(&self) -> bool {
+        self.needs_module
     }
 
     /// Returns the last bytes of the file, and the member TTLs that must follow it.

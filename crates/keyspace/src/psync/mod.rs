@@ -5,13 +5,16 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `translate`, `member_ttl`, `streams` | translating the effect of a command into Redis commands |
+//! | `translate`, `member_ttl`, `streams`, `documents` | translating the effect of a command into Redis commands |
+//! | `remote` | the same for what other regions do to documents and filters |
 //! | `merge` | merging the commands of all shards into one stream |
 //! | `full_sync` | the keys as an RDB file |
 
+pub(crate) mod documents;
 pub(crate) mod full_sync;
 pub(crate) mod member_ttl;
 mod merge;
+pub(crate) mod remote;
 pub(crate) mod streams;
 pub(crate) mod translate;
 
@@ -30,6 +33,8 @@ pub struct Changes {
     events: Vec<JournalEvent>,
     /// A lock, a queue, or the settings or producers of a stream were left out.
     pub is_incomplete: bool,
+    /// A JSON document or a filter has changed.
+    pub needs_module: bool,
 }
 
 /// The PSYNC interface of a keyspace, for use between two entries.
@@ -72,7 +77,8 @@ impl PsyncSource<'_> {
         }
         journal.bytes = 0;
         let is_incomplete = std::mem::take(&mut journal.is_incomplete);
-        Ok(Changes { events: std::mem::take(&mut journal.events), is_incomplete })
+        let needs_module = std::mem::take(&mut journal.needs_module);
+        Ok(Changes { events: std::mem::take(&mut journal.events), is_incomplete, needs_module })
     }
 }
 

@@ -5,6 +5,7 @@ use quorate_data::error::CommandError;
 use quorate_data::number::I64_TEXT_BYTES_MAX;
 use quorate_data::random::Random;
 use quorate_data::rdb::{self, Version};
+use quorate_data::types::json::{PathChange, path_text};
 use quorate_data::types::list::End;
 use quorate_data::types::sample::sample;
 use quorate_data::types::sorted_set::SortedSet;
@@ -12,19 +13,30 @@ use quorate_data::types::stream::Stream;
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
+use super::documents::{JsonLine, JsonLines, is_empty_document, slices};
 use super::full_sync::has_stream_settings;
 use super::streams;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::routing::keys_of;
-use crate::command::{Change, Command, Effects, Group, Psync};
+use crate::command::{Change, Command, Effects, Group, JsonWrite, Psync, Region};
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::psync_journal::{Journal, OldKey, is_quorate_only};
+use crate::state::regions::documents::op_of;
 use crate::state::table::Record;
 
 impl Psync {
     /// Whether the effect is found by comparing a value with its previous state.
     fn needs_old_value(self) -> bool {
-        matches!(self, Self::Pop | Self::Pick | Self::Ranks | Self::Members | Self::Store | Self::MoveRange)
+        matches!(
+            self,
+            Self::Pop
+                | Self::Pick
+                | Self::Ranks
+                | Self::Members
+                | Self::Store
+                | Self::MoveRange
+                | Self::Json(_)
+        )
     }
 }
 
@@ -146,6 +158,10 @@ impl Keyspace {
             }
         }
         let is_plain = !touched.values().any(|before| before.was_quorate_only);
+        journal.needs_module |= matches!(
+            cause.effects.region,
+            Region::BloomReserve | Region::BloomAdd | Region::BloomInsert | Region::Command
+        );
         match (cause.translation, cause.args) {
             (Psync::Verbatim, args) if is_plain => return journal.line(cause.db, args),
             (Psync::NonBlocking(name), [_, args @ .., _]) if is_plain => {
@@ -153,6 +169,7 @@ impl Keyspace {
             }
             _ => {}
         }
+        let json = JsonLines::default();
         let moved = match cause.args {
             [_, source, ..] if cause.translation == Psync::MoveRange => {
                 let old = touched.get(&(cause.db, (*source).into())).and_then(|before| before.value.as_ref());
@@ -167,8 +184,13 @@ impl Keyspace {
             journal.is_incomplete |= record.is_some_and(|record| {
                 is_quorate_only(&record.value) || has_stream_settings(&record.value, self.meta.time_ms)
             });
+            journal.needs_module |= record.is_some_and(|record| record.value.module().is_some());
             let mut key_writer = KeyWriter { journal, db: *db, key };
             match record.filter(|record| !is_quorate_only(&record.value)) {
+                Some(record)
+                    if let Psync::Json(write) = cause.translation
+                        && !(before.existed && is_empty_document(&record.value))
+                        && key_writer.json(json.of(write, cause.args, key), before) => {}
                 Some(record) if key_writer.difference(cause, &moved, before, record, rules) => {}
                 Some(record) => key_writer.whole(record),
                 None if before.existed && !before.was_quorate_only => key_writer.line("DEL", &[]),
@@ -284,6 +306,26 @@ impl KeyWriter<'_> {
             same if same == before.expiry_ms => {}
             0 => self.line("PERSIST", &[]),
             expiry_ms => self.line("PEXPIREAT", &[expiry_ms.to_string().as_bytes()]),
+        }
+        true
+    }
+
+    /// The same for a JSON command.
+    fn json(&mut self, line: JsonLine<'_>, before: &OldKey) -> bool {
+        match line.write {
+            _ if before.was_quorate_only => return false,
+            // Redis resolves all paths of JSON.MSET before its first change.
+            JsonWrite::SetMany if line.is_portable() => {
+                line.args[1..].chunks(3).for_each(|triple| self.line("JSON.SET", &triple[1..]));
+            }
+            _ if line.is_portable() => self.journal.line(self.db, line.args),
+            _ => {
+                let Some(changes) = line.changes(before.value.as_ref()) else { return false };
+                for PathChange { names, change } in &changes {
+                    let args = [vec![path_text(&slices(names))], line.operands(change)].concat();
+                    self.line(&op_of(change).name().to_uppercase(), &slices(&args));
+                }
+            }
         }
         true
     }

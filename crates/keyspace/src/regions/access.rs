@@ -11,7 +11,9 @@ use quorate_script::Sha;
 
 use crate::command::admission::Route;
 use crate::command::routing::{resolve_any, unwrap_once};
-use crate::command::{Change, Command, Control, Flags, Handler, Nested, Props, ScriptSource, Secrets};
+use crate::command::{
+    Change, Command, Control, Flags, Handler, Nested, Props, Region, ScriptSource, Secrets,
+};
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::Regions;
 use crate::state::regions::history::KeyId;
@@ -38,6 +40,9 @@ const MOVING: CommandError = CommandError::fixed(
 const NO_COMMON_WRITER: CommandError = CommandError::fixed("CROSSREGION no region writes all of these keys");
 const NO_HOME: CommandError = CommandError::fixed(
     "NOHOME locks, job queues, sagas and consumer groups need a key with one writer: see QUORATE REGION WRITERS",
+);
+const FILTER_HAS_NO_HOME: CommandError = CommandError::fixed(
+    "NOHOME cuckoo filters and BF.LOADCHUNK need a key with one writer: see QUORATE REGION WRITERS",
 );
 const NO_SWAP: CommandError =
     CommandError::fixed("CROSSREGION SWAPDB is not available with active-active regions");
@@ -227,7 +232,8 @@ impl Keyspace {
             && keys.any(|key| placement.is_shared(key) && (!is_claim || holds_claims(key)));
         let shares_claims = inner.has(Props::COPIES_KEY)
             && matches!(Vec::from_iter(subject(command, args).1)[..], [from, to] if placement.is_shared(to) && holds_claims(from));
-        if lacks_home || shares_claims { Err(NO_HOME) } else { Ok(()) }
+        let error = if inner.effects.region == Region::Command { FILTER_HAS_NO_HOME } else { NO_HOME };
+        if lacks_home || shares_claims { Err(error) } else { Ok(()) }
     }
 
     /// Called before a transaction with these command lines and watched keys. Returns an error unless all of it may run in this region

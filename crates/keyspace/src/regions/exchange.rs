@@ -181,7 +181,8 @@ impl Regions {
             }
             let Some(database) = around.databases.get(db) else { continue };
             let effect = Effect { origin: origin.clone(), time_ms, bytes: SmallBytes::new(bytes) };
-            if let Some((class, event)) = effect.event().filter(|_| target == Target::Live) {
+            if let Some((class, event)) = super::modules::event_of(&effect).filter(|_| target == Target::Live)
+            {
                 around.events.event(class, event, db, key);
             }
             let id = KeyId { hash: around.rules.hash(key), db, key };

@@ -8,6 +8,7 @@ use quorate_inject::{Bug, is_injected};
 
 use super::exchange::Lagging;
 use crate::command::{Change, Command, Props};
+use crate::psync::remote;
 use crate::psync::translate::RemoteChange;
 use crate::state::key::Key;
 use crate::state::keyspace::{Expiry, Keyspace, is_past};
@@ -192,6 +193,15 @@ impl Keyspace {
         if let Some(journal) = self.journal() {
             journal.keeps_values = true;
         }
+        let old = self.observers.journal.as_ref().and_then(|_| self.databases[db].table.get(hash, key));
+        let module_lines = old.and_then(|old| {
+            let mut lines =
+                remote::lines(key, [&old.value, &new.value], effects, is_exact, &self.settings.rules)?;
+            if old.expire_at_ms() != 0 && new.expiry_ms == 0 {
+                lines.push(vec![b"PERSIST".to_vec(), key.to_vec()]);
+            }
+            Some(lines)
+        });
         self.unrecorded(|keyspace| {
             keyspace.databases[db].member_expiries.track(hash, &new.value);
             let old = keyspace.modify(db, hash, key).map(|value| std::mem::replace(value, new.value));
@@ -206,7 +216,9 @@ impl Keyspace {
         // Redis rounds floats and lays out a HyperLogLog in its own way, and LSET names a position that may have moved.
         let is_portable =
             |effect: &Effect| !matches!(effect.op(), Op::IncrByFloat | Op::PfAdd | Op::LReplace | Op::Ttl);
-        if is_sequence && is_exact && effects.iter().all(is_portable) {
+        if let Some(lines) = module_lines {
+            self.journal_remote(db, key, RemoteChange::Lines(&lines, new.expiry_ms));
+        } else if is_sequence && is_exact && effects.iter().all(is_portable) {
             let lines = effects.iter().flat_map(|effect| effect.executable_lines(key, &self.settings.rules));
             self.journal_remote(db, key, RemoteChange::Lines(&Vec::from_iter(lines), new.expiry_ms));
         } else {

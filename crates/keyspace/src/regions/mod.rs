@@ -6,7 +6,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `access` | in which region a command may run |
-//! | `record`, `translate` | deriving the effects of a command |
+//! | `record`, `translate`, `modules` | deriving the effects of a command |
 //! | `exchange` | closing changesets, applying those of other regions, detaching and rebuilding |
 //! | `install` | giving keys their merged values |
 //! | `notes` | messages, ONCE results and captures |
@@ -24,6 +24,7 @@ mod copy;
 mod exchange;
 mod install;
 mod membership;
+mod modules;
 mod notes;
 mod plan;
 mod record;

@@ -52,6 +52,7 @@ impl Keyspace {
     pub(crate) fn set_job_in_region(&mut self, job: Option<(usize, &[u8], u64)>) {
         if self.regions().is_some_and(|regions| regions.follows_merge_rules) {
             self.record_changes();
+            self.end_transaction_in_region();
             self.send_note(|_| Note::Job(job.map(|(db, key, number)| (db, key.into(), number))));
         }
     }
@@ -117,7 +118,11 @@ impl Keyspace {
             Note::Capture { name, value } if name.starts_with(change_capture::PREFIX) => {
                 self.set_metadata(&name, value.as_deref());
             }
-            Note::Capture { .. } | Note::Request | Note::Job(_) | Note::Command(..) => {}
+            Note::Capture { .. }
+            | Note::Request
+            | Note::Job(_)
+            | Note::Command(..)
+            | Note::Transaction(_) => {}
             Note::Session { token, owner, request } => {
                 if self.is_new_session(token) {
                     self.meta.sessions.begin(token, owner, now_ms);

@@ -110,9 +110,25 @@ impl Keyspace {
         }
     }
 
+    /// Marks the effects that the replay of void writes applies or skips together.
+    #[inline]
+    pub(super) fn end_transaction_in_region(&mut self) {
+        let Some(regions) = self.regions().filter(|regions| regions.follows_merge_rules) else { return };
+        if regions.recorder.transaction.1 || !regions.recorder.staged.is_empty() {
+            self.record_changes();
+        }
+        let ended =
+            self.observers.regions.as_mut().map(|regions| std::mem::take(&mut regions.recorder.transaction));
+        if let Some((count @ 2.., true)) = ended {
+            self.send_note(|_| Note::Transaction(count));
+            self.record_changes();
+        }
+    }
+
     /// Called after each command or transaction, because one entry may have a pipeline of a megabyte.
     #[inline]
     pub(crate) fn finish_element_in_region(&mut self) {
+        self.end_transaction_in_region();
         if self
             .regions()
             .is_some_and(|regions| regions.follows_merge_rules && regions.core.open.len() >= OPEN_BYTES_MAX)
@@ -133,6 +149,7 @@ impl Keyspace {
         regions.core.forgotten_session =
             regions.core.forgotten_session.max(self.meta.sessions.take_last_dropped());
         (regions.recorder.element, regions.recorder.installed, regions.closed_bytes) = Default::default();
+        regions.recorder.transaction = (0, false);
         regions.count_bases(&self.databases, entry_bytes);
         if regions.core.open.len()
             >= if regions.follows_merge_rules { OPEN_BYTES_MAX } else { OPEN_BYTES_MAX_BELOW_8 }
@@ -148,7 +165,9 @@ impl Keyspace {
         if keys.len() == regions.recorder.touched.len() {
             return;
         }
-        for key in keys.iter().filter(|key| regions.placement.is_shared(key)) {
+        // The void writes of a home may be replayed into a filter with other false positives.
+        let is_filter = matches!(cause.translation, Region::BloomAdd | Region::BloomInsert);
+        for key in keys.iter().filter(|key| is_filter || regions.placement.is_shared(key)) {
             let (db, hash) = (cause.db, self.settings.rules.hash(key));
             let record = self.databases[db].table.get(hash, key);
             // A move does not delete a key that it has not found.
@@ -198,6 +217,8 @@ impl Keyspace {
                 &mut recorder.scratch,
                 &mut effects,
             );
+            recorder.transaction.0 += effects.len();
+            recorder.transaction.1 |= matches!(cause.translation, Region::Json(_));
             recorder.staged.push((key, effects));
         }
         if self.observers.undo.is_some() {

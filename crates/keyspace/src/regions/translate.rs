@@ -16,6 +16,7 @@ use smallvec::SmallVec;
 
 use crate::command::types::bitmaps::field::written_bits;
 use crate::command::{Change, Effects, Merge, Region, Repeat, score_options};
+use crate::psync::documents::JsonLines;
 use crate::psync::translate::removed_range;
 use crate::state::contents::put_whole;
 use crate::state::keyspace::is_past;
@@ -107,6 +108,9 @@ impl Region {
                 | Self::Writes(..)
                 | Self::Increments(..)
                 | Self::Expiry
+                | Self::BloomAdd
+                | Self::BloomInsert
+                | Self::Command
         )
     }
 }
@@ -123,16 +127,17 @@ pub(super) struct Cause<'a> {
     pub(super) db: usize,
     pub(super) args: &'a [&'a [u8]],
     pub(super) random: Random,
+    json: JsonLines<'a>,
 }
 
 /// The effects on one key.
-struct KeyEffects<'a> {
+pub(super) struct KeyEffects<'a> {
     list: &'a mut SmallVec<[SmallBytes; 1]>,
     scratch: &'a mut Vec<u8>,
     rules: &'a EncodingRules,
     /// The key's expiry time after the command.
     expiry_ms: u64,
-    is_conditional: bool,
+    pub(super) is_conditional: bool,
     /// The same, also for a homed key. The replay of void writes needs that for the values and the TTLs of locks.
     has_condition: bool,
     follows_merge_rules: bool,
@@ -164,6 +169,7 @@ impl<'a> Cause<'a> {
             db,
             args,
             random,
+            json: JsonLines::default(),
         }
     }
 
@@ -183,6 +189,9 @@ impl<'a> Cause<'a> {
             _ if is_injected(Bug::UnchangedWriteNotSent) => &[],
             Region::Writes(..) | Region::Bits | Region::Verbatim(Op::PfAdd) => &self.args[1..2],
             Region::List if self.is_cap() => &self.args[1..2],
+            Region::BloomAdd | Region::BloomInsert if !is_injected(Bug::KnownBloomItemNotSent) => {
+                &self.args[1..2]
+            }
             Region::Delete => &self.args[1..],
             _ if self.is_move => &self.args[1..3],
             _ => &[],
@@ -311,12 +320,23 @@ impl<'a> Cause<'a> {
                 self.list(out, key.key.as_bytes(), old.unwrap_or(&empty), new.unwrap_or(&empty), is_shared)
             }
             (Region::Counter, old, Some(new)) => out.counter(args, old, new),
+            (Region::Json(write), old, Some(new)) => {
+                out.json(self.json.of(write, args, key.key.as_bytes()), old, new, is_shared)
+            }
+            (Region::BloomReserve | Region::BloomAdd | Region::BloomInsert, _, Some(Value::Bloom(new))) => {
+                out.bloom(self.translation, args, new)
+            }
+            (Region::Filter(write), old, Some(_)) => out.command(args, &write.facts(args, old, new)),
+            (Region::Command, _, Some(_)) => out.command(args, &[]),
             (Region::Expiry, _, Some(_)) => {
                 out.ttl(old_expiry_ms.filter(|_| self.follows_merge_rules));
                 return;
             }
             (Region::Other, Some(Value::Queue(old)), Some(Value::Queue(new))) if !key.is_replaced => {
                 match self.follows_merge_rules {
+                    true if self.effects.change == Change::ManageJobs => {
+                        out.put(Op::Queue, &[&new.delta_from(old), &old.delta_from(new), b""])
+                    }
                     true => out.put(Op::Queue, &[&new.delta_from(old), &old.delta_from(new)]),
                     false => out.put(Op::Queue, &[&new.delta_from(old)]),
                 }
@@ -452,7 +472,7 @@ fn member_ops(value: &Value) -> Option<[Op; 2]> {
 
 /// Each method returns false if it cannot describe the change.
 impl KeyEffects<'_> {
-    fn put(&mut self, op: Op, args: &[&[u8]]) -> bool {
+    pub(super) fn put(&mut self, op: Op, args: &[&[u8]]) -> bool {
         let is_conditional = self.is_conditional
             || self.has_condition && self.follows_merge_rules && matches!(op, Op::Put | Op::Ttl);
         let code = op as u8

@@ -34,6 +34,8 @@ pub(crate) struct ChangedQueue {
     pub(crate) additions: BTreeMap<u64, usize>,
     /// The numbers of the jobs that QADD has replaced.
     pub(crate) replaced: BTreeSet<u64>,
+    /// The numbers of the jobs of `base` that were cancelled before they had completed.
+    pub(crate) cancelled: BTreeSet<u64>,
     /// The expiry time of `base`, or 0.
     pub(crate) expiry_ms: u64,
     /// Whether something other than QADD has changed it.
@@ -47,6 +49,17 @@ pub(crate) struct Condition {
     /// A script that gets the key and `args`. It returns true, false for a conflict, an error, or 0 to skip the write without an error.
     pub(crate) source: Vec<u8>,
     pub(crate) args: Vec<Vec<u8>>,
+}
+
+/// A key as it was at the start of the running transaction or script.
+#[derive(Debug, Default)]
+pub(crate) struct StartOfKey {
+    pub(crate) document: Option<Value>,
+    pub(crate) expiry_ms: u64,
+    /// The paths and types that have a check already.
+    pub(crate) checked: BTreeSet<[Vec<u8>; 2]>,
+    /// Whether a position in an array may stand for another element by now.
+    pub(crate) has_moved_elements: bool,
 }
 
 /// A command that is executed although its write is skipped, because other writes need it.
@@ -123,6 +136,10 @@ pub(crate) struct DeferredEffects {
     pub(crate) expiry_ms: u64,
     /// A job is running that the surviving timeline has too, and executes itself.
     pub(crate) in_inherited_job: bool,
+    /// Whether the target accepts the UIDs of jobs.
+    pub(crate) has_job_uids: bool,
+    /// The numbers and names of the named jobs that the file has added so far. They may have other numbers at the target.
+    pub(crate) written_jobs: BTreeSet<(u64, Box<[u8]>)>,
     pub(crate) in_script: bool,
     /// The running transaction returns data, or stores it in another key.
     pub(crate) has_reads: bool,
@@ -143,6 +160,10 @@ pub(crate) struct DeferredEffects {
     pub(crate) shared_token: u64,
     /// The condition of each acknowledgement in the running transaction or script, if it has one.
     pub(crate) acknowledgements: Option<Vec<Option<Condition>>>,
+    /// The keys that it has changed. `None` for one that has expired, but whose TTL is still suspended at the target.
+    pub(crate) starts: BTreeMap<DbKey, Option<StartOfKey>>,
+    /// What its JSON writes need of them.
+    pub(crate) start_conditions: Vec<Condition>,
     /// Those of the running log entry.
     pub(crate) fallbacks: Vec<Fallback>,
     /// The one that is running.

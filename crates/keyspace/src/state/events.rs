@@ -37,7 +37,7 @@ bitflags! {
         const STREAM = 1 << 10;
         /// `n`: new keys. `A` does not include it.
         const NEW = 1 << 11;
-        /// `d`: module types. Quorate has none.
+        /// `d`: JSON documents and filters, which are module types in Redis.
         const MODULE = 1 << 12;
         /// `S`: publish the affected fields or members on a channel named after the key.
         const SUBKEYSPACE = 1 << 13;

@@ -272,7 +272,7 @@ impl Observers {
         }
         let is_removed = kind == ChangeKind::Removal;
         if let Some(undo) = &mut self.undo {
-            undo.save_old(db, hash, record);
+            undo.save_old(db, hash, record, kind);
         }
         if let Some(journal) = &mut self.journal {
             journal.save_old(db, record, is_removed);

@@ -17,6 +17,7 @@
 //! | `txn_locks`, `locked_keys` | locks and commit records of cross-shard transactions; the effect of a lock on expiry and blocked clients |
 //! | `access_set` | the keys that a cross-shard transaction looks up, and its writes for each shard |
 //! | `rollback` | the undo log of one element of an entry |
+//! | `string_undo` | its records for edits of long strings |
 //! | `blocked_clients`, `subscribers` | clients blocked on keys; pub/sub subscriber counts |
 //! | `events` | messages, keyspace notifications and invalidations for the node's clients |
 //! | `reports` | the commands that jobs have executed, for statistics and the audit log |
@@ -76,6 +77,7 @@ pub(crate) mod slot_map;
 pub(crate) mod slot_set;
 pub(crate) mod snapshot;
 pub(crate) mod snapshot_scan;
+mod string_undo;
 pub(crate) mod subscribers;
 pub(crate) mod table;
 pub(crate) mod timers;

@@ -59,6 +59,8 @@ pub(crate) struct Journal {
     pub(crate) bytes: usize,
     /// A change since the last call of `changes` included something that Redis 7.2 does not have.
     pub(crate) is_incomplete: bool,
+    /// The same for a value whose type Redis has only with a module.
+    pub(crate) needs_module: bool,
     /// New commands are appended to the last event, which is a cross-shard transaction.
     pub(crate) in_txn: bool,
     /// Set if the journal records lost writes. It is then emptied after each entry, and does not overflow.
@@ -74,7 +76,7 @@ pub(crate) fn is_quorate_only(value: &Value) -> bool {
 
 impl Journal {
     /// Called before a record changes or, with `is_removed`, loses its value.
-    pub(super) fn save_old(&mut self, db: usize, record: &Record, is_removed: bool) {
+    pub(crate) fn save_old(&mut self, db: usize, record: &Record, is_removed: bool) {
         let changes_by_itself =
             matches!(record.value, Value::Stream(_)) || record.value.expirations().is_some();
         let is_needed = self.keeps_values || !is_removed && changes_by_itself;

@@ -5,10 +5,12 @@
 //! ([`Keyspace::begin_undo_of_all_keys`]).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
+use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 use quorate_script::Library;
 
@@ -18,8 +20,9 @@ use super::events::SavedEvents;
 use super::hll_cache::HllCache;
 use super::job_counts::Counts;
 use super::key::Key;
-use super::keyspace::Keyspace;
+use super::keyspace::{Keyspace, is_past};
 use super::retention::writes::ChangeKind;
+use super::string_undo::{EditedStrings, StringUndo};
 use super::table::Record;
 use super::users::Acl;
 
@@ -36,6 +39,11 @@ enum UndoRecord {
         db: usize,
         hash: u64,
         record: Record,
+    },
+    String {
+        db: usize,
+        hash: u64,
+        edit: StringUndo,
     },
     /// The WATCH version of the bucket of this hash.
     WatchVersion {
@@ -59,6 +67,9 @@ pub(crate) struct UndoLog {
     /// All keys are in this shard and none is locked, so the element cannot be rerouted.
     has_all_keys: bool,
     changes: Vec<UndoRecord>,
+    strings: EditedStrings,
+    /// The ranges of the running [`Keyspace::modify_ranges`].
+    next_edit: Option<Vec<Range<usize>>>,
     version: u64,
     /// The records of a workspace have the versions of their shards, which cannot be compared with `version`.
     is_in_workspace: bool,
@@ -79,15 +90,37 @@ pub(crate) struct UndoLog {
 
 impl UndoLog {
     /// Called before a record is changed or deleted.
-    pub(super) fn save_old(&mut self, db: usize, hash: u64, record: &Record) {
+    pub(super) fn save_old(&mut self, db: usize, hash: u64, record: &Record, kind: ChangeKind) {
+        let ranges = self.next_edit.take().or_else(|| (kind == ChangeKind::Expiry).then(Vec::new));
+        let saved_bytes = self.strings.take(db, record);
         // A higher version means that this element has already changed the record.
-        if record.version() <= self.version || self.is_in_workspace {
-            self.changes.push(UndoRecord::Record { db, hash, record: record.clone() });
+        if record.version() <= self.version || self.is_in_workspace || saved_bytes.is_some() {
+            let edit =
+                ranges.and_then(|ranges| self.strings.save(db, record, &ranges, saved_bytes.unwrap_or(0)));
+            self.changes.push(match edit {
+                Some(edit) => UndoRecord::String { db, hash, edit },
+                None => UndoRecord::Record { db, hash, record: record.clone() },
+            });
         }
     }
 }
 
 impl Keyspace {
+    /// Like [`Self::modify`], for a string that may grow, and otherwise changes only within these byte ranges.
+    pub(crate) fn modify_ranges(
+        &mut self,
+        db: usize,
+        hash: u64,
+        key: &[u8],
+        ranges: impl Iterator<Item = Range<usize>>,
+    ) -> Option<&mut Value> {
+        if let Some(undo) = &mut self.observers.undo {
+            let record = self.databases[db].table.get(hash, key)?;
+            undo.next_edit = (!is_past(record.expire_at_ms(), self.meta.time_ms)).then(|| ranges.collect());
+        }
+        self.modify(db, hash, key)
+    }
+
     /// Starts the undo log for one element.
     pub(crate) fn begin_undo(&mut self) {
         assert!(self.observers.undo.is_none(), "only one undo log is active at a time");
@@ -104,6 +137,8 @@ impl Keyspace {
             rerouted: Arc::default(),
             has_all_keys: false,
             changes: Vec::new(),
+            strings: EditedStrings::default(),
+            next_edit: None,
             version: self.meta.version,
             is_in_workspace: self.access_set.is_some(),
             last_token: self.meta.last_token,
@@ -236,6 +271,7 @@ impl Keyspace {
                 }
                 self.databases[db].insert(hash, record);
             }
+            UndoRecord::String { db, hash, edit } => edit.apply(&mut self.databases[db], hash),
             UndoRecord::WatchVersion { db, hash, version } => {
                 self.databases[db].watch_versions.reset(hash, version)
             }
@@ -324,6 +360,7 @@ impl Keyspace {
                 (db, database.watch_versions.clone(), database.swapped_version)
             });
             undo.changes.push(UndoRecord::Swap(Box::new(before)));
+            undo.strings.swapped(a, b);
         }
     }
 

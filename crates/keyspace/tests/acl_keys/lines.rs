@@ -86,6 +86,9 @@ impl Lines {
             ("id" | "start" | "end" | "lastid" | "last-id" | "threshold", "string") => {
                 one_of(self, &["0", "0-1", "$", ">", "-", "+"])
             }
+            ("path", _) => "$[*]".to_owned(),
+            ("json", _) => r#""x""#.to_owned(),
+            ("number", _) => "2".to_owned(),
             ("encoding", _) => "u8".to_owned(),
             (_, "integer" | "double" | "unix-time") => one_of(self, &["0", "1", "1", "2"]),
             _ => {

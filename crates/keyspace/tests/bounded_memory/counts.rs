@@ -1,6 +1,6 @@
 //! What an owner reports is what becomes free when the owner goes.
 
-use crate::allocator::{exclusive, used};
+use crate::allocator::{exclusive, peak_of, used};
 use crate::{HOUR_MS, MB, Node};
 
 /// The commands that build a value in 3,000 steps, and the changes of it.
@@ -29,6 +29,16 @@ const CASES: &[(&[&str], &[&str])] = &[
         &["XDEL k 1-#", "XACK k g 1-#", "XADD k MAXLEN 9 * f v", "DEL k"],
     ),
     (&["QADD k a", "QADD k %600"], &["QADD k b", "DEL k"]),
+    (
+        &[r#"JSON.MERGE k $ {"m#":[#,"%200"]}"#],
+        &["JSON.NUMINCRBY k $.m#[0] 1", "JSON.DEL k $.m#", "JSON.CLEAR k", "DEL k"],
+    ),
+    (
+        &["JSON.SET k $ [] NX", r#"JSON.ARRAPPEND k $ "%300""#],
+        &["JSON.SET k $[#] 1", "JSON.ARRTRIM k $ 20 -1"],
+    ),
+    (&["BF.INSERT k CAPACITY 3000000 ITEMS #"], &["BF.ADD k m#", "DEL k"]),
+    (&["CF.INSERT k CAPACITY 4000000 ITEMS #"], &["CF.ADD k m#", "CF.DEL k #"]),
     (&["APPEND k %200"], &["SETRANGE k # y", "EXPIRE k 9#", "EXPIRE k 9#;SET k v", "RENAME k j;RENAME j k"]),
     (&["SET k# %200"], &["SET k# %200", "DEL k#", "FLUSHALL"]),
     (&["HSET k# a %50 b %50"], &["HSET k# a c", "FLUSHALL"]),
@@ -117,6 +127,27 @@ fn deleted_values_report_their_memory_and_are_freed_in_slices() {
         node.free_garbage();
         let freed = before - used();
         assert!(reported.abs_diff(freed) <= freed / 20, "{build:?}: {reported} reported, {freed} freed");
+    }
+}
+
+#[test]
+fn a_change_in_a_large_document_or_filter_retains_only_its_path() {
+    let _alone = exclusive();
+    for (build, change) in [
+        (r#"JSON.MERGE k $ {"m#":[#,"%2000"]}"#, "JSON.NUMINCRBY k $.m#[0] 1"),
+        ("BF.INSERT k CAPACITY 75000000 ITEMS #", "BF.ADD k m#"),
+        ("CF.INSERT k CAPACITY 100000000 ITEMS #", "CF.ADD k m#"),
+    ] {
+        let mut node = Node::new();
+        node.repeat(build, 0..5000);
+        node.set_history(HOUR_MS, 1000 * MB);
+        let before = used();
+        let peak = peak_of(|| (0..50).for_each(|n| node.repeat(change, std::iter::once(97 * n)))) - before;
+        let counted = node.keyspace.retained().history;
+        assert!(
+            counted > 0 && peak.max(counted) < 50 * (64 << 10),
+            "{change}: {peak} used, {counted} counted"
+        );
     }
 }
 

@@ -1,6 +1,7 @@
 //! Each limit holds in the middle of an entry, and of a script.
 
 use quorate_inject::Bug;
+use quorate_keyspace::batch::BatchBuilder;
 use quorate_keyspace::{LAZY_FREE_BYTES_MAX, RUN_BYTES_MAX};
 
 use crate::allocator::{exclusive, peak_of, used};
@@ -79,6 +80,24 @@ fn old_values_are_dropped_within_a_script() {
     }
 }
 
+/// The growth when a script rewrites 60 documents of 1 MB, whose sizes stay the same.
+fn growth_by_wide_paths(bug: Option<Bug>) -> usize {
+    let _alone = exclusive();
+    let mut node = Node::new();
+    node.repeat(&format!("JSON.SET d# $ [{}0]", "0,".repeat(2500)), 1..=60);
+    node.repeat(r#"JSON.SET d# $[*] [1,"%400"]"#, 1..=60);
+    node.set_history(HOUR_MS, MB);
+    with_bug(bug, || growth(&mut node, &script_loop(60, "redis.call('json.set','d'..i,'$[*][0]',2)"), 1))
+}
+
+#[test]
+fn old_documents_are_dropped_within_a_script() {
+    let (grown, limit) = (growth_by_wide_paths(None), MB + LAZY_FREE_BYTES_MAX + WORKING_BYTES);
+    assert!(grown < limit, "{grown}");
+    #[cfg(feature = "injected")]
+    assert!(growth_by_wide_paths(Some(Bug::WidePathWeighsLittle)) > limit);
+}
+
 #[test]
 fn one_large_key_replaces_many_flushed_ones() {
     let _alone = exclusive();
@@ -109,6 +128,9 @@ fn short_commands_do_not_store_many_times_maxmemory_in_one_entry() {
         "SUNIONSTORE d# a#0",
         "SETRANGE d# 2000000 x",
         "COPY a d#",
+        "BF.RESERVE d# 0.01 1450000",
+        "CF.INSERT d# CAPACITY 2000000 ITEMS a",
+        r#"JSON.SET d# $ [0,0,0,0,0,0,0,0,0,0];JSON.SET d# $[*] "%200000""#,
         "SUNIONSTORE t# a#0;RENAME t# d#",
         "EVAL redis.call('setrange','d#',2e6,1) 0",
         "EVAL redis.call('rpush',KEYS[1],unpack(redis.call('smembers',KEYS[2]))) 2 d# a#0",
@@ -151,6 +173,31 @@ fn a_digest_makes_no_write_copy_a_long_string() {
         node.run(&["SET s2 %100000", "APPEND s2 x"]);
         assert!(growth(&mut node, "SETBIT s# 60000000 1", 2) < MB);
         assert_eq!(node.keyspace.content_digest_slice(usize::MAX), Some(expected));
+    }
+}
+
+#[test]
+fn an_atomic_transaction_does_not_copy_a_long_string() {
+    let _alone = exclusive();
+    for keep_ms in [0, HOUR_MS] {
+        let mut node = Node::new();
+        node.set_history(keep_ms, 64 * MB);
+        node.run(&["SETRANGE s 8000000 x", "APPEND s x"]);
+        for edit in
+            ["SETBIT s 9 1", "SETRANGE s 7 x", "APPEND s x", "BITFIELD s SET u8 0 1 SET u8 #7000000 1"]
+        {
+            for lines in [["ATOMIC", edit, "EXPIRE s 99"], ["ATOMIC", "PERSIST s", "APPEND s y"]] {
+                let mut batch = BatchBuilder::new();
+                batch.begin_transaction(&[], lines.len());
+                for line in lines {
+                    batch.step_command(0, &Vec::from_iter(line.split(' ').map(str::as_bytes)));
+                }
+                node.time_ms += 1;
+                let (before, version) = (used(), node.keyspace.version());
+                assert!(peak_of(|| node.apply_batch(batch)) < before + MB, "{lines:?}, {keep_ms}");
+                assert!(node.keyspace.version() > version);
+            }
+        }
     }
 }
 

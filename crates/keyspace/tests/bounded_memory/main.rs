@@ -68,6 +68,10 @@ impl Node {
         for line in lines {
             batch.command(0, &Vec::from_iter(line.iter().map(Vec::as_slice)));
         }
+        self.apply_batch(batch);
+    }
+
+    fn apply_batch(&mut self, batch: BatchBuilder) {
         let index = self.keyspace.index() + 1;
         let header = Header {
             semantics: SEMANTICS,
@@ -111,9 +115,11 @@ impl Node {
 
 /// A command. `#` stands for the number, `~` for a space within a word, and `%100` for the number padded to 100 bytes.
 fn line(text: &str, n: usize) -> Line {
-    let word = |word: &str| match word.strip_prefix('%') {
-        Some(len) => [n.to_string().into_bytes(), vec![b'x'; len.parse().unwrap()]].concat(),
-        None => word.replace('#', &n.to_string()).replace('~', " ").into_bytes(),
+    let word = |word: &str| {
+        let word = word.replace('#', &n.to_string()).replace('~', " ");
+        let Some((start, rest)) = word.split_once('%') else { return word.into_bytes() };
+        let (len, end) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
+        [start, &n.to_string(), &"x".repeat(len.parse().unwrap()), end].concat().into_bytes()
     };
     text.split(' ').map(word).collect()
 }

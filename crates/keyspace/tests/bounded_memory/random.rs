@@ -18,7 +18,7 @@ const CONSTANT_BYTES: usize = 8 * MB;
 const UNCOUNTED_BYTES_MAX: usize = 2 * MB;
 
 /// The command, its repeated part, and how often that occurs. Each builds a value of about a megabyte.
-const LARGE: [(&str, &str, usize); 7] = [
+const LARGE: [(&str, &str, usize); 10] = [
     ("RPUSH list:#", "%700", 1500),
     ("ZADD zset:#", "# m#", 8000),
     ("ZADD zset:#", "# %300", 2000),
@@ -26,6 +26,9 @@ const LARGE: [(&str, &str, usize); 7] = [
     ("HSET hash:#", "m# %200", 3000),
     ("XADD stream:# *", "f %100000", 8),
     ("SET string:#", "%900000", 1),
+    ("JSON.MSET json:0 $ {}", r#"json:0 $.m# [#,"%700"]"#, 1500),
+    ("BF.INSERT bloom:# CAPACITY 700000 ITEMS", "#", 500),
+    ("CF.INSERT cuckoo:# CAPACITY 1000000 ITEMS", "#", 2000),
 ];
 /// Short commands that retire or copy much.
 const BURSTS: [&str; 6] = [
@@ -52,12 +55,13 @@ fn workload(seed: u64) -> Vec<Vec<Line>> {
             && !["flush", "debug", "oncerestore"].iter().any(|name| command.name.starts_with(name))
     }));
     let entry = |n: usize| match (n % 40, lines.below(10)) {
-        (kind @ 0..7, _) => vec![large(kind, 0)],
+        (kind @ 0..7, _) => (kind..LARGE.len()).step_by(7).map(|kind| large(kind, 0)).collect(),
         (7, _) => (0..60).map(|n| line(BURSTS[5], n)).collect(),
+        (8, _) => (0..60).map(|n| line(BURSTS[0], n)).collect(),
         (25, _) => vec![line("XCFGSET changes CAPTURE *:1 VALUES MAXLEN 20", 0)],
         (39, _) => vec![line("FLUSHALL", 0)],
         (_, 0..2) => vec![large(lines.below(LARGE.len()), lines.below(4))],
-        (8..10, _) | (_, 2) => {
+        (9, _) | (_, 2) => {
             let burst = BURSTS[lines.below(BURSTS.len())];
             (0..60).map(|n| line(burst, n)).collect()
         }

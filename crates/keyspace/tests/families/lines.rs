@@ -7,7 +7,7 @@ use quorate_keyspace::command::{Argument, ArgumentFlags, Command, Group, table};
 pub(crate) type Line = Vec<Vec<u8>>;
 
 /// The families whose commands have keys, with the beginning of the names of those keys.
-const FAMILIES: [(Group, &str); 10] = [
+const FAMILIES: [(Group, &str); 13] = [
     (Group::String, "string"),
     (Group::Bitmap, "bitmap"),
     (Group::List, "list"),
@@ -18,6 +18,9 @@ const FAMILIES: [(Group, &str); 10] = [
     (Group::Hyperloglog, "hll"),
     (Group::Geo, "geo"),
     (Group::Scripting, "script"),
+    (Group::Json, "json"),
+    (Group::Bloom, "bloom"),
+    (Group::Cuckoo, "cuckoo"),
 ];
 
 /// Scripts that write in the order in which they get things, choose by chance, and use every library.
@@ -62,6 +65,30 @@ const WORDS: [&str; 16] = [
 
 /// Numbers. None makes a string of hundreds of megabytes, which would be allowed, and slow.
 const NUMBERS: [i64; 18] = [0, 0, 1, 1, 2, 3, 4, 5, 7, 10, 31, 100, 300, -1, -2, -7, i64::MAX, i64::MIN];
+
+/// A document with a value of each type.
+const DOCUMENT: &str = r#"{"n":1,"s":"x","t":true,"a":[1,"b",{"n":2.5}],"o":{"n":-3,"a":[],"z":null}}"#;
+/// Paths into [`DOCUMENT`].
+const PATHS: [&str; 16] = [
+    "$",
+    "$.n",
+    "$.s",
+    "$.t",
+    "$.a",
+    "$.o",
+    "$.o.new",
+    "$.*",
+    "$..n",
+    "$..a",
+    "$..*",
+    "$.a[-1]",
+    "$.a[0:2]",
+    "$.a[?(@.n>1)].n",
+    ".a",
+    "o.n",
+];
+const JSON_TEXTS: [&str; 8] =
+    [DOCUMENT, "7", "0.1", "null", r#""b""#, r#""\u00e9\n""#, "[1,[2]]", r#"{"n":null,"a":[0]}"#];
 
 /// See the module.
 pub(crate) struct Lines {
@@ -113,6 +140,10 @@ impl Lines {
             self.argument(command.group, argument, &mut line);
         }
         let mut args = line.args;
+        // Its record does not say that both the match and the value must be strings.
+        if command.name == "json.strappend" && self.below(2) == 0 {
+            args.splice(2.., ["$..*", r#""b""#].map(Vec::from));
+        }
         match self.below(40) {
             0 if args.len() > 1 => _ = args.pop(),
             1 => args.push(self.word()),
@@ -184,6 +215,12 @@ impl Lines {
     /// A value that is no key.
     fn simple(&mut self, group: Group, argument: &Argument) -> Vec<u8> {
         let text = match (argument.name, argument.kind) {
+            ("path", _) => self.one_of(&PATHS).to_owned(),
+            ("json", _) => self.one_of(&JSON_TEXTS).to_owned(),
+            ("number", _) if group == Group::Json => self.one_of(&["1", "-2", "0.5", "1e308"]).to_owned(),
+            (_, "double") if group == Group::Bloom => self.one_of(&["0.01", "0.3", "1e-6"]).to_owned(),
+            ("capacity", _) => self.one_of(&["8", "20", "100", "20000"]).to_owned(),
+            (_, "integer") if matches!(group, Group::Bloom | Group::Cuckoo) => self.below(5).to_string(),
             ("longitude", _) => format!("{}.5", self.below(179)),
             ("latitude", _) => format!("{}.25", self.below(84)),
             ("radius" | "width" | "height", _) => (100 * (1 + self.below(60))).to_string(),
@@ -198,7 +235,9 @@ impl Lines {
             {
                 self.id()
             }
-            ("type", _) => self.one_of(&["string", "list", "set", "hash", "zset", "stream"]).to_owned(),
+            ("type", _) => {
+                self.one_of(&["string", "list", "set", "hash", "zset", "stream", "ReJSON-RL"]).to_owned()
+            }
             ("timeout", _) => self.one_of(&["0", "0.01", "1", "100"]).to_owned(),
             ("encoding", _) => self.one_of(&["u8", "i16", "u40", "i64"]).to_owned(),
             ("milliseconds" | "seconds" | "ttl", _) => (1 + self.below(2000)).to_string(),
@@ -208,7 +247,9 @@ impl Lines {
                 self.one_of(&["0", "1", "-1", "2.5", "0.1", "3.0e3", "inf", "-inf", "7"]).to_owned()
             }
             (_, "pattern") => self.one_of(&["*", "*1*", "[a-m]*", "list:*->x", "m?", "#"]).to_owned(),
-            ("member" | "element" | "field" | "value" | "pivot", _) if self.below(4) > 0 => self.member(),
+            ("member" | "element" | "field" | "value" | "pivot" | "item", _) if self.below(4) > 0 => {
+                self.member()
+            }
             _ => return self.word(),
         };
         text.into_bytes()
@@ -270,7 +311,7 @@ impl Lines {
         let (m, o) = (self.member(), self.member());
         let key = |family: &str| format!("{family}:{k}");
         let other = |family: &str| format!("{family}:{}", (k + 1) % 4);
-        match self.below(34) {
+        match self.below(42) {
             0 => line(&["SET", &key("string"), &m]),
             1 => line(&["INCRBYFLOAT", &key("string"), "0.1"]),
             2 => line(&["SET", &key("string"), &n, "PX", &n, "GET"]),
@@ -325,7 +366,43 @@ impl Lines {
             30 => line(&["GEOADD", &key("geo"), &format!("{}.5", k * 40), &format!("{}.25", k * 20), &m]),
             31 => self.bulk(),
             32 => line(&["PEXPIRE", &key(FAMILIES[k].1), &n]),
+            33..41 => self.of_modules(),
             _ => line(&["SORT", &key("set"), "ALPHA", "BY", "*", "STORE", &other("list")]),
+        }
+    }
+
+    /// A usual write of a document or a filter.
+    pub(crate) fn of_modules(&mut self) -> Line {
+        let (n, k, item) = (self.below(400).to_string(), self.below(4), self.member());
+        let key = |family: &str| format!("{family}:{k}");
+        match self.below(8) {
+            0 | 1 => line(&["JSON.SET", &key("json"), "$", DOCUMENT]),
+            2..5 => self.json_change(&key("json"), &format!("json:{}", (k + 1) % 4), &n),
+            5 => line(&["BF.INSERT", &key("bloom"), "CAPACITY", "4", "ITEMS", &item, &n]),
+            6 => line(&["CF.INSERT", &key("cuckoo"), "CAPACITY", "8", "ITEMS", &item, &n, "a"]),
+            _ => line(&[self.one_of(&["CF.DEL", "CF.ADDNX"]), &key("cuckoo"), "a"]),
+        }
+    }
+
+    /// A change of [`DOCUMENT`]. Some make a value too large for one allocation.
+    fn json_change(&mut self, key: &str, other: &str, n: &str) -> Line {
+        let many = |each: fn(usize) -> String| Vec::from_iter((0..150).map(each)).join(",");
+        match self.below(10) {
+            0 => line(&["JSON.NUMINCRBY", key, "$..n", n]),
+            1 => line(&["JSON.STRAPPEND", key, "$.s", r#""y""#]),
+            2 => line(&["JSON.ARRAPPEND", key, "$.a", n, "{}"]),
+            3 => line(&["JSON.ARRINSERT", key, "$..a", "0", n]),
+            4 => line(&["JSON.MERGE", key, "$", &format!(r#"{{"o":{{"m{n}":[],"z":null}}}}"#)]),
+            5 => line(&["JSON.MSET", key, "$.n", n, other, "$", DOCUMENT]),
+            6 => line(&["JSON.DEL", key, &format!("$.o.m{n}")]),
+            7 => line(&["JSON.SET", key, "$.a", &format!("[{}]", many(|i| format!(r#""{i:030}""#)))]),
+            8 => line(&[
+                "JSON.MERGE",
+                key,
+                "$.o",
+                &format!("{{{}}}", many(|i| format!(r#""m{i}":"{i:030}""#))),
+            ]),
+            _ => line(&["JSON.SET", key, &format!("$.o.m{n}"), n]),
         }
     }
 

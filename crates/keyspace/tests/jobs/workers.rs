@@ -89,6 +89,53 @@ pub(crate) fn an_id_names_one_job() {
 }
 
 #[test]
+fn a_dead_follow_up_is_managed_by_its_id() {
+    let mut c = super::cluster(8, 1);
+    c.run("QADD q x");
+    let token = c.take("q").unwrap();
+    c.exec(&["QADD q x ID 1 TRIES 1", &format!("QCOMPLETE q {token} first")]);
+    for verb in ["RETRY", "CANCEL"] {
+        let token = c.take("q").unwrap();
+        c.run(&format!("RELEASE q {token} FAIL"));
+        assert_eq!(c.run(&format!("QJOB {verb} q 1")), "1");
+    }
+    assert_eq!([c.job("q", "1", "result"), c.run("QJOB RETRY q *")], ["first", "0"]);
+}
+
+#[test]
+fn a_follow_up_may_have_the_generated_id_of_its_job() {
+    for shards in [1, 3] {
+        for order in ["ADD;END", "ATOMIC;END;ADD"] {
+            let mut c = super::cluster(8, shards);
+            c.run("QADD {b}q x");
+            for (end, next) in [("QCOMPLETE @ first", 2), ("QACK @", 3), ("QCOMPLETE @ third", 4)] {
+                let end = end.replace('@', &format!("{{b}}q {}", c.take("{b}q").unwrap()));
+                let lines = order.replace("ADD", "QADD {b}q x ID 1;INCR {c}n").replace("END", &end);
+                let reply = c.exec(&Vec::from_iter(lines.split(';')));
+                assert_eq!(c.job("{b}q", "1", "uid"), format!("quorate:job:{next}"), "{lines}: {reply}");
+                c.pass(10);
+            }
+            assert_eq!([c.job("{b}q", "1", "state"), c.run("QJOB CANCEL {b}q 1")], ["waiting", "1"]);
+            assert_eq!(["1", "quorate:job:3"].map(|id| c.job("{b}q", id, "result")), ["first", "third"]);
+        }
+    }
+}
+
+#[test]
+fn only_a_job_that_a_worker_may_continue_shares_its_generated_id() {
+    let mut c = cluster(&["QADD q x"]);
+    finish(&mut c, "1", "QCOMPLETE q TOKEN 0");
+    c.pass(1);
+    assert!(c.run("QADD q x ID 1").contains("give it a prefix"));
+    c.run("QADD q x");
+    c.take("q");
+    assert_eq!(
+        [c.run("QADD q x ID 2"), c.job("q", "2", "state"), c.run("QJOB ABORT q 2")],
+        ["quorate:job:3", "taken", "2"]
+    );
+}
+
+#[test]
 pub(crate) fn a_result_lasts_while_a_dependent_may_run() {
     for limit in ["KEEP 1", "RETAIN 1000", "RETAIN 0"] {
         let mut c =
@@ -246,4 +293,5 @@ fn version_7_is_unchanged() {
     c.level = 8;
     c.run("PING");
     assert_eq!(c.job("q", "quorate:job:1", "state"), "waiting");
+    assert_eq!(c.run("QADD q y ID 1 REPLACE"), "quorate:job:2");
 }

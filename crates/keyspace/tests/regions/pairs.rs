@@ -16,7 +16,7 @@ use super::{EAST, WEST};
 use crate::replica::{Replica, START_MS};
 
 /// The families of each type, and the command that creates a key of it.
-const TYPES: [(&[Family], &str); 8] = [
+const TYPES: [(&[Family], &str); 10] = [
     (&[Family::String, Family::Bitmap], "SET KEY 10"),
     (&[Family::Hyperloglog], "PFADD KEY a b"),
     (&[Family::List], "RPUSH KEY a b a c"),
@@ -25,6 +25,8 @@ const TYPES: [(&[Family], &str); 8] = [
     (&[Family::SortedSet], "ZADD KEY 1 a 2 b"),
     (&[Family::Geo], "GEOADD KEY 1 1 a 2 2 b"),
     (&[Family::Stream], "XADD KEY 1-1 a 1;XADD KEY 2-1 b 2"),
+    (&[Family::Json], r#"JSON.SET KEY $ {"n":3,"s":"x","t":true,"a":[1,2,3],"o":{"n":1}}"#),
+    (&[Family::Bloom], "BF.MADD KEY a b"),
 ];
 /// They change no value that another region has: a cache lease stays in its region, and the others refuse shared keys or have no effect.
 const WITHOUT_EFFECT: [&str; 4] = ["getlease", "migrate", "pfdebug", "pfcount"];
@@ -77,6 +79,10 @@ impl Generator {
                 return self.argument(&argument.arguments[chosen], line);
             }
             (_, "key") => self.one_of(&KEYS),
+            ("path", _) => self.one_of(&["$", "$.n", "$.s", "$.t", "$.a", "$.a[0]", "$.o", "$..n", "$.*"]),
+            ("json", _) => self.one_of(&["7", r#""y""#, r#"{"n":null,"m":2}"#]),
+            ("number" | "capacity", _) => self.one_of(&["2", "7"]),
+            (name, "double") if name.starts_with("error") => b"0.001".to_vec(),
             (name, _) if name.starts_with("num") => b"1".to_vec(),
             ("serialized-value", _) => self.payload.clone(),
             ("seconds" | "period", _) => self.one_of(&["10000", "90000"]),
@@ -89,7 +95,7 @@ impl Generator {
             ("radius" | "width" | "height", _) => b"9000000".to_vec(),
             ("id" | "threshold" | "last-id", _) if is_stream => self.one_of(&["1-1", "2-1", "7-1", "1"]),
             ("min" | "max", "string") => self.one_of(&["[a", "[b", "0", "1"]),
-            ("member" | "field" | "element" | "pivot", _) => self.one_of(&["a", "a", "b", "n"]),
+            ("member" | "field" | "element" | "pivot" | "item", _) => self.one_of(&["a", "a", "b", "n"]),
             (_, "integer") => self.one_of(&["0", "1", "1", "2", "-1", "-2", "11"]),
             (_, "double") => self.one_of(&["1", "2", "7"]),
             _ => self.one_of(&["1", "10", "7"]),
@@ -145,6 +151,16 @@ fn contents(replica: &Replica, pair: usize) -> (Items, String) {
                 let elements = Vec::from_iter(all("LRANGE KEY 0 -1").iter().map(text));
                 order += &format!("{elements:?}");
                 elements.into_iter().map(|element| (format!("element {element}"), None)).collect()
+            }
+            "ReJSON-RL" => vec![("document".to_owned(), Some(read("JSON.GET KEY $")))],
+            "MBbloom--" => {
+                let has = |item: &&str| read(&format!("BF.EXISTS KEY {item}")).as_int() == Some(1);
+                ["a", "b", "n"]
+                    .into_iter()
+                    .filter(has)
+                    .chain(["filter"])
+                    .map(|item| (item.to_owned(), None))
+                    .collect()
             }
             "set" => all("SMEMBERS KEY").iter().map(|member| (text(member), None)).collect(),
             "stream" => {
@@ -413,6 +429,11 @@ fn no_pair_of_list_or_stream_writes_loses_one_unlisted() {
 #[test]
 fn no_pair_of_member_writes_loses_one_unlisted() {
     TYPES[3..7].iter().for_each(|(families, create)| check_type(families, create));
+}
+
+#[test]
+fn no_pair_of_document_or_filter_writes_loses_one_unlisted() {
+    TYPES[8..].iter().for_each(|(families, create)| check_type(families, create));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use crate::families::lines::Lines;
 use crate::replica::Replica;
 
 /// `QUORATE_REGION_SEEDS` raises the number of seeds.
-fn seeds(default: u64) -> std::ops::Range<u64> {
+pub(super) fn seeds(default: u64) -> std::ops::Range<u64> {
     0..std::env::var("QUORATE_REGION_SEEDS").map_or(default, |count| count.parse().unwrap())
 }
 
@@ -26,7 +26,11 @@ impl Drop for Seed {
 }
 
 /// Calls `write` between exchanges and faults, and then lets the regions converge.
-fn disturb(seed: u64, steps: usize, mut write: impl FnMut(&mut Group, usize, &mut Random)) -> Group {
+pub(super) fn disturb(
+    seed: u64,
+    steps: usize,
+    mut write: impl FnMut(&mut Group, usize, &mut Random),
+) -> Group {
     let (mut random, count) = (Random::new(seed), 3 + seed as usize % 3);
     let mut group = Group::new(count);
     group.history_bytes_max = [1, 3000, 1 << 30][random.below(3) as usize];
@@ -55,7 +59,7 @@ fn disturb(seed: u64, steps: usize, mut write: impl FnMut(&mut Group, usize, &mu
 /// A command whose effect is the command itself, whatever its key holds.
 fn blind_write(random: &mut Random) -> String {
     let (key, n, member) = (random.below(4), random.below(1000), random.below(4));
-    match random.below(16) {
+    match random.below(19) {
         0 => format!("SET n{key} {n}"),
         1..4 => format!("INCRBY n{key} {n}"),
         4 => format!("DEL {}{key}", ["n", "h", "s", "z", "l", "t"][random.below(6) as usize]),
@@ -69,6 +73,9 @@ fn blind_write(random: &mut Random) -> String {
         12 => format!("ZADD z{key} {n} {member}"),
         13 => format!("{}PUSH l{key} {n}", ["L", "R"][member as usize % 2]),
         14 => format!("SETBIT t{key} {n} {}", member % 2),
+        15 => format!(r#"JSON.MERGE j{key} $ {{"o{member}":{{"m{}":{n}}}}}"#, n % 3),
+        16 => format!(r#"JSON.MERGE j{key} $ {{"a{member}":[]}}; JSON.ARRAPPEND j{key} $.a{member} {n}"#),
+        17 => format!("BF.INSERT b{key} CAPACITY 2 ITEMS {n}"),
         _ => format!("APPEND t{key} {n}"),
     }
 }
@@ -85,7 +92,10 @@ pub(crate) fn keys_hold_what_one_server_holds_after_all_writes_in_timestamp_orde
         });
         writes.sort();
         let mut server = Replica::new(0);
-        writes.iter().flat_map(|(.., lines)| lines.split("; ")).for_each(|line| _ = server.run(0, line));
+        writes
+            .iter()
+            .flat_map(|(.., lines)| lines.split("; "))
+            .for_each(|line| _ = server.run_args(0, &Vec::from_iter(line.split(' ').map(str::as_bytes))));
         assert_same(&contents(&server), &contents(&group.regions[0].leader), "one server and east");
     }
 }
@@ -190,6 +200,28 @@ fn effects_reproduce_commands_of_every_family() {
             group.run(r, "PING");
             let [a, b] = [0, 1].map(|r| contents(&group.regions[r].leader));
             assert_same(&a, &b, &format!("after\n{recent}the regions"));
+        }
+        group.merged("DBSIZE");
+        assert_eq!(group.conflicts(0), [""; 0]);
+    }
+}
+
+/// Each value is compared before a later command can replace it.
+#[test]
+fn effects_reproduce_commands_on_documents_and_filters() {
+    for seed in seeds(2) {
+        let (_seed, mut lines, mut group) = (Seed(seed), Lines::new(seed), Group::new(2));
+        group.writers("", &[0, 1][..=seed as usize % 2]);
+        group.settle();
+        let is_wanted = |line: &Vec<Vec<u8>>| {
+            let name = line[0].to_ascii_lowercase();
+            ["json.", "bf.", "cf."].iter().any(|prefix| name.starts_with(prefix.as_bytes()))
+        };
+        for line in std::iter::repeat_with(|| lines.next()).filter(is_wanted).take(300) {
+            group.run_args(0, &Vec::from_iter(line.iter().map(Vec::as_slice)));
+            group.pass(1, 1);
+            let [a, b] = [0, 1].map(|r| group.regions[r].leader.keyspace.dump(0, line.get(1)?));
+            assert!(a == b, "{}", line.join(&b' ').escape_ascii());
         }
         group.merged("DBSIZE");
         assert_eq!(group.conflicts(0), [""; 0]);

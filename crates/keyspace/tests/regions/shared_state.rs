@@ -86,7 +86,7 @@ fn a_change_of_writers_names_the_jobs_and_captures_that_it_stops() {
 }
 
 /// Removes east, which is cut off, and returns the commands of its lost-writes file.
-fn take_over_from_east(group: &mut Group) -> Vec<Vec<Vec<u8>>> {
+pub(super) fn take_over_from_east(group: &mut Group) -> Vec<Vec<Vec<u8>>> {
     group.change(WEST, Change::Takeover(vec!["east".into()]));
     group.pass(500, 100);
     let identity = group.regions[EAST].state().identity();
@@ -108,7 +108,7 @@ fn take_over_from_east(group: &mut Group) -> Vec<Vec<Vec<u8>>> {
 }
 
 /// Returns the errors.
-fn try_replay(group: &mut Group, lines: &[Vec<Vec<u8>>]) -> Vec<String> {
+pub(super) fn try_replay(group: &mut Group, lines: &[Vec<Vec<u8>>]) -> Vec<String> {
     let replies =
         lines.iter().map(|line| group.run_args(WEST, &Vec::from_iter(line.iter().map(Vec::as_slice))));
     replies.filter(|reply| reply.starts_with('-')).collect()

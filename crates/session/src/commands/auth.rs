@@ -163,7 +163,7 @@ fn write_hello_reply(cx: &Cx<'_>, reply: &mut Reply<'_>) {
     reply.bulk(b"role");
     reply.bulk(if cx.node.is_called_master(cx.connection) { b"master" } else { b"replica" });
     reply.bulk(b"modules");
-    reply.array(0);
+    super::module::list(cx, reply);
 }
 
 pub(super) fn quit(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {

@@ -5,6 +5,7 @@ use std::fmt::Write;
 use std::rc::Rc;
 
 use quorate_env::MemoryUse;
+use quorate_keyspace::command::modules;
 use quorate_keyspace::{Keyspace, Reply};
 use quorate_replica::Replica;
 
@@ -34,7 +35,7 @@ const SECTIONS: [(&str, Shown, Section); 13] = [
     ("stats", ByDefault, stats),
     ("replication", ByDefault, replication),
     ("cpu", ByDefault, cpu),
-    ("modules", ByDefault, |_, _| ()),
+    ("modules", ByDefault, |cx, out| out.push_str(&modules::info(cx.level()))),
     ("commandstats", OnRequest, info_stats::commands),
     ("errorstats", ByDefault, info_stats::errors),
     ("latencystats", OnRequest, info_stats::latencies),

@@ -39,6 +39,7 @@ mod lolwut;
 pub(crate) mod maintenance;
 mod memory;
 mod migrate;
+mod module;
 mod monitor;
 pub(crate) mod multi;
 mod own_keys;
@@ -95,8 +96,12 @@ pub(crate) struct Cx<'a> {
 impl Cx<'_> {
     /// The version of Redis whose behaviour clients may expect.
     fn redis_version(&self) -> &'static str {
+        self.level().redis_version()
+    }
+
+    /// The cluster version, as far as this node knows it.
+    fn level(&self) -> &'static level::Behaviour {
         level::behaviour(self.node.cluster.consensus().level().clamp(level::OLDEST, level::NEWEST))
-            .redis_version()
     }
 
     /// The cluster view, with the addresses that this client can use.

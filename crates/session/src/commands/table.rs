@@ -12,8 +12,8 @@ use quorate_keyspace::command::{Command, introspect};
 use super::slots::Subject;
 use super::{
     CommandResult, Cx, acl, admin, auth, backup, client, cluster, config, debug, failover, hotkeys, info,
-    latency, latency_report, lolwut, memory, migrate, monitor, proxy, pubsub, quorate, save, sentinel, slots,
-    slowlog, tracking,
+    latency, latency_report, lolwut, memory, migrate, module, monitor, proxy, pubsub, quorate, save,
+    sentinel, slots, slowlog, tracking,
 };
 use crate::connection::Connection;
 use crate::node::Node;
@@ -228,8 +228,8 @@ static RECORDS: &[Record] = &[
     now("memory|purge", |_, _, reply| memory::purge(reply)),
     now("memory|stats", |cx, _, reply| memory::stats(cx, reply)).in_multi(InMulti::BeforeApply),
     deferred("migrate", |t| Box::pin(migrate::migrate(t.node, t.connection, t.args))),
-    now("module|list", |_, _, reply| {
-        reply.array(0);
+    now("module|list", |cx, _, reply| {
+        module::list(cx, reply);
         Ok(())
     }),
     now("monitor", |cx, _, reply| monitor::monitor(cx, reply)),

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_env::clock;
 use quorate_keyspace::acl::Denied;
 use quorate_keyspace::command::admission::{self, Caller, HIDES_INTERNAL_SETTING, Refusal, Route};
-use quorate_keyspace::command::{Command, Nested};
+use quorate_keyspace::command::{self, ALWAYS_KNOWN_LEVEL, Command, Nested};
 use quorate_keyspace::level::{self, Behaviour};
 use quorate_keyspace::state::renames::{RENAMES_PREFIX, Renames};
 
@@ -52,11 +52,22 @@ pub(crate) fn admit(
     args: &[&[u8]],
 ) -> Result<(), Refusal> {
     admission::admit(&Gateway { node, connection }, route, command, args)?;
+    if route == Route::Transaction && (command.level > ALWAYS_KNOWN_LEVEL || command.nested == Nested::Once) {
+        check_known(node, args)?;
+    }
     if command.nested == Nested::Once {
         check_session(node, connection.auth.user.get(), args)
     } else {
         Ok(())
     }
+}
+
+/// A command that the cluster version lacks aborts its transaction, like any unknown command. In the log, members of different releases
+/// would disagree on the keys of that transaction.
+fn check_known(node: &Node, args: &[&[u8]]) -> Result<(), Refusal> {
+    let line = admission::once_inner(args).unwrap_or(args);
+    let level = node.replica.with_keyspace(|k| k.level());
+    command::unknown_at(level, line).map_or(Ok(()), |error| Err(error.into()))
 }
 
 /// Below cluster version 7, apply does not check who owns a ONCE session. This node refuses a session in which it has seen commands of

@@ -261,13 +261,24 @@ impl State {
     /// Executes the first reads of a run inline if that is possible, and queues the others.
     fn submit_reads(&self, run: &Run, input: &[u8]) {
         // A run that has other reads is queued whole, so that its replies share a write.
-        let executed = if run.quick == run.count { self.try_inline_run(&run.encoded, run.count) } else { 0 };
+        let is_cheap = run.quick == run.count || self.are_reads_cheap(&input[..run.bytes]);
+        let executed = if is_cheap { self.try_inline_run(&run.encoded, run.count) } else { 0 };
         if executed < run.count {
             self.node.replica.read_encoded(&self.client, &run.encoded, executed);
             self.connection.in_flight.add_run(Lane::Reads, run.count - executed, run.bytes);
         }
         self.count_commands(run.count);
         self.observe(run, input);
+    }
+
+    /// Whether each of these requests is quick, or reads a small document.
+    #[inline(never)]
+    fn are_reads_cheap(&self, run: &[u8]) -> bool {
+        requests(run).all(|(args, _)| {
+            command::lookup(args[0]).is_some_and(|command| {
+                is_quick(command, &args) || self.reads_small_document(command, &args, 0)
+            })
+        })
     }
 
     /// Submits a run of writes, whose requests start `input`. Returns false if they must be dispatched one by one.

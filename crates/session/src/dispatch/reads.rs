@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch::BatchBuilder;
-use quorate_keyspace::command::{Command, Flags, Props, lookup};
+use quorate_keyspace::command::{Command, Flags, Group, Props, lookup};
 use quorate_keyspace::{Keyspace, Random, ReadOutcome, ShardSet};
 use quorate_replica::{Client, EncodedCommands, Replica};
 
@@ -18,6 +18,8 @@ const INLINE_STEP_BYTES: usize = 64 << 10;
 const GROUP: usize = 16;
 /// What an argument of an inline read counts, in addition to its length.
 const ARG_BYTES: usize = 16;
+/// The largest JSON document, together with the arguments, that is read inline.
+const INLINE_DOCUMENT_BYTES: usize = 16 << 10;
 
 /// Queues a read, or a script that cannot write.
 pub(super) fn submit_read(replica: &Replica, client: &Rc<dyn Client>, db: usize, args: &[&[u8]]) {
@@ -40,6 +42,20 @@ impl State {
         c.in_flight.is_empty() && !c.modes.no_touch.get() && !c.modes.wants_previews.get()
     }
 
+    /// Whether a JSON read is as cheap as a [quick](is_quick) one. That depends on its path and its document.
+    #[inline(never)]
+    pub(super) fn reads_small_document(&self, command: &Command, args: &[&[u8]], shard: usize) -> bool {
+        let request: usize = args.iter().map(|arg| arg.len()).sum();
+        let is_small = |k: &Keyspace, at: usize| {
+            request + k.reply_estimate(self.connection.db.get(), args[at], command, args)
+                <= INLINE_DOCUMENT_BYTES
+        };
+        command.group == Group::Json
+            && request <= INLINE_DOCUMENT_BYTES
+            && !command.searches_document(args)
+            && matches!(command.key_positions(args).as_deref(), Ok(&[at]) if self.node.shards.opened()[shard].with_keyspace(|k| is_small(k, at)))
+    }
+
     /// Executes a read in this task if it is small and this node has a lease. Returns whether it has.
     pub(super) fn try_inline_read(&self, command: &Command, args: &[&[u8]], shard: usize) -> bool {
         let (c, shards) = (&self.connection, &self.node.shards);
@@ -54,7 +70,9 @@ impl State {
             c.in_flight.finish_command();
             usize::from(is_done)
         };
-        self.may_read_inline() && is_quick(command, args) && shards.opened()[shard].read_inline(read) > 0
+        self.may_read_inline()
+            && (is_quick(command, args) || self.reads_small_document(command, args, shard))
+            && shards.opened()[shard].read_inline(read) > 0
     }
 
     /// The same for a run of `count` quick reads. Returns the number executed.

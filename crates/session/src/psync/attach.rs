@@ -122,6 +122,7 @@ fn begin(
         offset: Cell::new(0),
         confirmed: Cell::new(0),
         is_incomplete: Cell::new(false),
+        needs_module: Cell::new(false),
     });
     redis_replicas.all.borrow_mut().push(redis_replica.clone());
     if !redis_replicas.is_streaming.replace(true) {
@@ -197,6 +198,9 @@ async fn write(
     }
     if file.is_incomplete() {
         redis_replica.warn_incomplete();
+    }
+    if file.needs_module() {
+        redis_replica.warn_needs_module();
     }
     let (rest, timed) = file.finish();
     redis_replica.timed.replace(timed);

@@ -47,6 +47,8 @@ struct RedisReplica {
     confirmed: Cell<u64>,
     /// Whether the warning about omitted data has been logged.
     is_incomplete: Cell<bool>,
+    /// The same for the warning about modules.
+    needs_module: Cell<bool>,
 }
 
 impl RedisReplica {
@@ -56,6 +58,16 @@ impl RedisReplica {
             tracing::warn!(
                 addr = self.connection.peer.addr,
                 "a Redis replica does not get locks, work queues, or the XCFGSET settings and IDMP producers of streams"
+            );
+        }
+    }
+
+    /// Logs, once for each replica, that it gets values which Redis has only with a module.
+    fn warn_needs_module(&self) {
+        if !self.needs_module.replace(true) {
+            tracing::warn!(
+                addr = self.connection.peer.addr,
+                "a Redis replica gets JSON documents or filters, and cannot load them without the modules ReJSON and bf"
             );
         }
     }
@@ -154,6 +166,9 @@ fn send_changes(node: &Node) {
         node.shards.all().iter().map(|shard| shard.mirroring(|m| m.changes())).collect();
     if changes.iter().flatten().any(|changes| changes.is_incomplete) {
         all.iter().for_each(|redis_replica| redis_replica.warn_incomplete());
+    }
+    if changes.iter().flatten().any(|changes| changes.needs_module) {
+        all.iter().for_each(|redis_replica| redis_replica.warn_needs_module());
     }
     let bytes = changes.and_then(|changes| merge.advance(changes));
     let limit = node.config.client_output_buffer_limit().replica.hard_bytes;

@@ -56,7 +56,7 @@ impl CommandStats {
 }
 
 /// The size of the hash table [`Commands::buckets`], which is at most half full.
-const BUCKETS: usize = 2048;
+const BUCKETS: usize = table::HASH_BUCKETS;
 
 /// An empty bucket.
 const EMPTY: (usize, u16) = (0, u16::MAX);

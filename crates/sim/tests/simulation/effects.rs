@@ -38,12 +38,21 @@ const QUEUE: &str = "local q, n = KEYS[1], ARGV[1] \
         redis.pcall(n % 3 == 0 and 'RELEASE' or 'QACK', q, taken[1][1]) \
     end redis.call('LTRIM', KEYS[2], -40, -1)";
 
+/// Documents and filters. A cluster below version 8 refuses them, and nothing happens.
+const MODULES: &str = "local doc, n = KEYS[1], ARGV[1] \
+    redis.pcall('JSON.MERGE', doc, '$', cjson.encode({['m' .. n % 50] = {n / 7, string.rep('x', n)}})) \
+    redis.pcall('JSON.NUMINCRBY', doc, '$..[0]', 0.1) redis.pcall('JSON.DEL', doc, '$.m' .. n % 49) \
+    redis.pcall('BF.INSERT', KEYS[2], 'CAPACITY', 4, 'ITEMS', n) \
+    redis.pcall('CF.INSERTNX', KEYS[3], 'CAPACITY', 16, 'ITEMS', n, n % 9) redis.pcall('CF.DEL', KEYS[3], n % 7) \
+    return {redis.call('DUMP', doc), redis.call('DUMP', KEYS[2]), redis.call('DUMP', KEYS[3])}";
+
 /// What `draw` chooses.
 pub(crate) fn lines(draw: u64) -> Vec<Line> {
     let n = draw / 32 % 400;
     let (name, other) = (&format!("m{n}")[..], &format!("m{}", n * 7 % 400)[..]);
     let number = &n.to_string()[..];
     match draw % 32 {
+        1 | 3 | 5 if n % 2 == 1 => one(&["EVAL", MODULES, "3", "e:json", "e:bloom", "e:cuckoo", number]),
         0 | 1 => one(&["SADD", "e:set", name, other, number]),
         2 | 3 => one(&["HSET", "e:hash", name, other, other, number]),
         4 | 5 => one(&["ZADD", "e:zset", number, name, "7", other]),

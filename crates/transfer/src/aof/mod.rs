@@ -20,7 +20,7 @@ use crate::local::{LocalKeyspace, libraries};
 use crate::postponed_ttls::{original, original_in, postponed, postponed_in};
 use crate::progress::{ProgressMeter, print_line};
 use crate::rdb::{Item, Key};
-use crate::translate::{Destination, Translator};
+use crate::translate::{Destination, Translator, Uncertain, is_module_command};
 use commands::Reader;
 
 /// The state after the last command of an AOF.
@@ -43,6 +43,7 @@ impl Replayed {
             local: LocalKeyspace::new(databases),
             translator,
             db: 0,
+            uncertain: Uncertain::default(),
             checksum: Checksum::default(),
             meter: ProgressMeter::new("replaying", 0).counting("commands"),
         };
@@ -50,6 +51,7 @@ impl Replayed {
         for (number, file) in (1..).zip(files) {
             bytes += replay.replay_file(file, number == files.len()).with_context(|| file.name.clone())?;
         }
+        replay.uncertain.warn();
         let Replay { mut local, checksum, meter, .. } = replay;
         Ok(Self {
             libraries: local.call(0, &[b"FUNCTION", b"LIST", b"WITHCODE"])?,
@@ -91,6 +93,7 @@ struct Replay<'a> {
     local: LocalKeyspace,
     translator: &'a Translator<'a>,
     db: usize,
+    uncertain: Uncertain,
     checksum: Checksum,
     meter: ProgressMeter,
 }
@@ -180,7 +183,15 @@ impl Destination for Replay<'_> {
     }
 
     fn push(&mut self, args: &[&[u8]]) -> anyhow::Result<()> {
-        self.query(args)?.as_error().map_or(Ok(()), |error| self.translator.failed(args, error))
+        let reply = self.query(args)?;
+        // BF.MADD and BF.INSERT have a reply for each item.
+        let items = reply.as_array().filter(|_| is_module_command(args[0])).unwrap_or_default();
+        let error = reply.as_error().or_else(|| items.iter().find_map(Value::as_error));
+        error.map_or(Ok(()), |error| self.translator.failed(args, error))
+    }
+
+    fn uncertain(&mut self) -> Option<&mut Uncertain> {
+        Some(&mut self.uncertain)
     }
 
     fn query(&mut self, args: &[&[u8]]) -> anyhow::Result<Value> {

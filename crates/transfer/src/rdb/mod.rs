@@ -1,8 +1,9 @@
 //! A streaming parser for the RDB files of Redis and Valkey. It reads one key at a time from a file or a socket, and trusts no input.
 //!
-//! `input` reads the primitive encodings, and `shapes` describes the layout of each value type.
+//! `input` reads the primitive encodings, `shapes` describes the layout of each value type, and `modules` reads the data of modules.
 
 mod input;
+mod modules;
 mod shapes;
 
 use std::borrow::Cow;
@@ -16,6 +17,7 @@ use quorate_data::value::Value;
 
 use crate::fingerprint::decode;
 use input::{EncodedString, Input};
+pub(super) use modules::unsupported_module;
 use shapes::Shape;
 
 /// The types and opcodes that need special handling.
@@ -81,6 +83,16 @@ impl<'a> Key<'a> {
     /// The size of the name and the serialized value, in bytes.
     pub(super) fn size(&self) -> u64 {
         (self.name.len() + self.value.len()) as u64
+    }
+
+    /// Whether the value is a JSON document or a filter.
+    pub(super) fn is_of_module(&self) -> bool {
+        self.kind == MODULE
+    }
+
+    /// The type byte and the serialized value.
+    pub(super) fn serialized(&self) -> (u8, &[u8]) {
+        (self.kind, &self.value)
     }
 
     /// Returns the payload for `RESTORE`.
@@ -173,19 +185,15 @@ impl<R: Read> Reader<R> {
             opcode::SLOT_INFO => input.skip(&[Shape::Lengths(3)])?,
             opcode::AUX => return Ok(Some(Item::Aux(input.string()?, input.string()?))),
             opcode::FUNCTION => return Ok(Some(Item::Function(input.string()?))),
-            opcode::MODULE_AUX => {
-                return Ok(Some(Item::Unsupported(
-                    format!("data of the module {}", input.skip_module()?),
-                    None,
-                )));
-            }
+            opcode::MODULE_AUX => return Ok(input.module_aux()?.map(|what| Item::Unsupported(what, None))),
             KEY_META if is_valkey => {
                 bail!(
                     "it was written during a slot migration to that server: save it again after the migration"
                 )
             }
             KEY_META => {
-                (0..input.length()?).try_for_each(|_| input.take(4).and_then(|_| input.skip_tagged()))?;
+                (0..input.length()?)
+                    .try_for_each(|_| input.take(4).and_then(|_| input.skip_tagged().map(drop)))?;
                 return Ok(Some(Item::Unsupported("module metadata of keys".to_owned(), None)));
             }
             TEMPLATE if !is_valkey => self.template()?,
@@ -206,10 +214,12 @@ impl<R: Read> Reader<R> {
             (MODULE, _) | (ARRAY, false) => {
                 let name = self.input.bytes(&name)?.into_owned();
                 let what = match kind {
-                    MODULE => format!("values of the module {}", self.input.skip_module()?),
-                    _ => self.input.skip_array().map(|()| "arrays".to_owned())?,
+                    MODULE => self.input.module_value()?,
+                    _ => self.input.skip_array().map(|()| Some("arrays".to_owned()))?,
                 };
-                return Ok(Some(Item::Unsupported(what, Some(name))));
+                if let Some(what) = what {
+                    return Ok(Some(Item::Unsupported(what, Some(name))));
+                }
             }
             (ZIPMAP, _) => {
                 (kind, made) =

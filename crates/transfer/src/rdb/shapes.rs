@@ -4,7 +4,6 @@
 use std::io::Read;
 
 use Shape::{Bytes, Each, Lengths, Score, Text};
-use anyhow::bail;
 
 use super::input::Input;
 
@@ -87,29 +86,6 @@ impl<R: Read> Input<R> {
             }
         }
         Ok(())
-    }
-
-    /// Skips a module value, and returns the name of its type.
-    pub(super) fn skip_module(&mut self) -> anyhow::Result<String> {
-        let id = self.length()?;
-        self.skip_tagged()?;
-        let letters: Vec<char> = ('A'..='Z').chain('a'..='z').chain('0'..='9').chain(['-', '_']).collect();
-        Ok((0..9).map(|n| letters[(id >> (58 - 6 * n)) as usize % 64]).collect())
-    }
-
-    /// Skips module data, in which each element starts with a type tag. None of it stays in the buffer.
-    pub(super) fn skip_tagged(&mut self) -> anyhow::Result<()> {
-        loop {
-            self.begin_item();
-            match self.length()? {
-                0 => return Ok(()),
-                1 | 2 => self.skip(&[Lengths(1)])?,
-                3 => self.skip(&[Bytes(4)])?,
-                4 => self.skip(&[Bytes(8)])?,
-                5 => self.skip(&[Text])?,
-                tag => bail!("it is damaged: invalid module opcode {tag}"),
-            }
-        }
     }
 
     /// Skips an array of Redis 8.8: a length, an optional cursor, and for each element an index, a type tag and the value.

@@ -5,10 +5,12 @@
 //! | [`ttls`] | TTLs, which are [postponed](crate::postponed_ttls), and their conditions |
 //! | [`streams`] | options that only a primary may send |
 //! | [`bitmaps`] | the operators that Redis 8.2 added to BITOP |
+//! | [`modules`] | commands for documents and filters that RedisJSON or RedisBloom executes differently |
 //! | [`lenient`] | malformed commands that a server accepts |
 
 mod bitmaps;
 mod lenient;
+mod modules;
 mod streams;
 mod ttls;
 
@@ -22,10 +24,12 @@ use quorate_keyspace::command::Props;
 use quorate_keyspace::{command, keys_of};
 use quorate_resp::{ARGS_MAX, Value};
 
+use crate::check::MODULES_NEED_UPGRADE;
 use crate::options::Import;
 use crate::postponed_ttls::postponed_in;
 use crate::progress::{LeftOut, quote_key};
-use crate::rdb::{ARRAY, MODULE};
+use crate::rdb::{ARRAY, MODULE, unsupported_module};
+pub(super) use modules::{Uncertain, is_module_command};
 
 type Words<'a> = Vec<Cow<'a, [u8]>>;
 
@@ -39,6 +43,11 @@ pub(super) trait Destination {
 
     /// Executes a read after all writes so far. In the cluster this costs a commit.
     fn query(&mut self, args: &[&[u8]]) -> anyhow::Result<Value>;
+
+    /// `None` if the keys will be compared with the source.
+    fn uncertain(&mut self) -> Option<&mut Uncertain> {
+        None
+    }
 }
 
 /// The options and state for translating the commands of one import.
@@ -47,12 +56,22 @@ pub(super) struct Translator<'a> {
     pub(super) left_out: &'a LeftOut,
     /// A field or member may have a TTL that is [too late to be postponed](crate::postponed_ttls::is_late).
     pub(super) has_late_ttls: AtomicBool,
+    /// The destination has JSON documents and filters.
+    pub(super) has_module_types: bool,
+    /// A command for a document or filter has been seen.
+    pub(super) has_module_commands: AtomicBool,
 }
 
 impl Translator<'_> {
     /// Translates one command and sends the result to `to`. The caller handles SELECT, MULTI and EXEC.
     pub(super) fn translate(&self, args: &[&[u8]], to: &mut impl Destination) -> anyhow::Result<()> {
         let name = args[0][..args[0].len().min(64)].to_ascii_lowercase();
+        if is_module_command(&name) {
+            if !self.has_module_types {
+                return self.unsupported(MODULES_NEED_UPGRADE, args.get(1).copied());
+            }
+            self.has_module_commands.store(true, SeqCst);
+        }
         // By name: the source has commands that the table lacks.
         match &name[..] {
             b"ping" | b"replconf" | b"publish" | b"spublish" => return Ok(()),
@@ -88,10 +107,10 @@ impl Translator<'_> {
         let mut words: Words<'_> = args.iter().copied().map(Cow::Borrowed).collect();
         // By name: these are differences between servers, and not properties of a command.
         match name {
-            "restore" | "restore-asking" if matches!(args[3], [MODULE | ARRAY, ..]) => {
-                return self.skip_result("arrays and values of modules", args[1], to);
-            }
             "restore" | "restore-asking" => {
+                if let Some(kind) = self.unsupported_type(args[3]) {
+                    return self.skip_result(&kind, args[1], to);
+                }
                 let (value, has_late_ttls) = postponed_in(with_checksum(args[3]));
                 self.has_late_ttls.fetch_or(has_late_ttls, SeqCst);
                 let ttl = ttls::restore_ttl(args);
@@ -105,6 +124,16 @@ impl Translator<'_> {
             "rename" | "copy" if self.options.skip_unsupported && args[1] != args[2] && args.len() < 5 => {
                 self.send(&[b"DEL", args[2]], to)?;
             }
+            "json.merge" if modules::merge_creates_object(args, to)? => words[0] = word("JSON.SET"),
+            "json.del" | "json.forget" => {
+                self.send(args, to)?;
+                return modules::check_deletion(args, to);
+            }
+            "json.toggle" | "json.numincrby" | "json.nummultby" | "json.strappend" | "json.arrappend"
+            | "json.arrinsert" | "json.arrpop" | "json.arrtrim" => {
+                to.uncertain().into_iter().for_each(|keys| keys.check_path(args))
+            }
+            "cf.loadchunk" => to.uncertain().into_iter().for_each(|keys| keys.check_chunk(args[1], args[2])),
             "bitop" => return bitmaps::bitop(args, &mut |args| self.send(args, to)),
             "xadd" => return self.add_or_trim(args, true, to),
             "xtrim" => return self.add_or_trim(args, false, to),
@@ -145,6 +174,16 @@ impl Translator<'_> {
         self.send(&words.iter().map(|word| &**word).collect::<Vec<_>>(), to)
     }
 
+    /// Describes the type of a payload if the destination lacks it.
+    fn unsupported_type(&self, payload: &[u8]) -> Option<String> {
+        match payload {
+            [ARRAY, ..] => Some("arrays".to_owned()),
+            [MODULE, value @ ..] => unsupported_module(value)
+                .or_else(|| (!self.has_module_types).then(|| MODULES_NEED_UPGRADE.to_owned())),
+            _ => None,
+        }
+    }
+
     /// Sends a translated command. Substitutes a synonym if the command is disabled, and splits it if it has too many arguments.
     fn send(&self, args: &[&[u8]], to: &mut impl Destination) -> anyhow::Result<()> {
         let mut name = args[0];
@@ -183,14 +222,15 @@ impl Translator<'_> {
     /// Decides whether a failed command is skipped. It may have an option that Quorate lacks, or need a key that was skipped. Errors about
     /// the state of the cluster, such as OOM and NOPERM, are never skipped.
     pub(super) fn failed(&self, args: &[&[u8]], error: &str) -> anyhow::Result<()> {
-        // Another primary has deleted that library.
-        if error == "ERR Library not found" {
+        // Another primary has deleted that library, or the source has replicated a BF.ADD that failed there too.
+        if matches!(error, "ERR Library not found" | "ERR non scaling filter is full") {
             return Ok(());
         }
         let (name, key) = (args[0].to_ascii_uppercase(), keys_of(args).next());
         let (name, code) = (name.escape_ascii(), error.split(' ').next().unwrap_or_default());
-        let may_skip =
-            matches!(code, "ERR" | "WRONGTYPE" | "NOGROUP" | "BUSYGROUP" | "NOSCRIPT" | "INVALIDOBJ");
+        // Many errors of the modules have no code.
+        let may_skip = code.contains(char::is_lowercase)
+            || matches!(code, "ERR" | "WRONGTYPE" | "NOGROUP" | "BUSYGROUP" | "NOSCRIPT" | "INVALIDOBJ");
         ensure!(
             may_skip && self.options.skip_unsupported,
             "{name} {} has failed: {}{}",

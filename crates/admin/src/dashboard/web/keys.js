@@ -3,11 +3,11 @@
 /** @import { Content } from "./dom.js" */
 /**
  * @typedef {{ name: string, type: string, length: number, value: any, ttl_ms: number, member_ttls_ms?: (number | null)[],
- *   member_ttls_error?: string, cursor?: string, cut: Record<string, number> }} Key
+ *   member_ttls_error?: string, cursor?: string, is_cut?: boolean, cut: Record<string, number> }} Key
  *   `cut` has the full length of each truncated part of `value`, by its JSON pointer.
  * @typedef {{ name: string, cut: number | null, id: string | null, type: string, ttl_ms: number | string, bytes: number | string }} ListedKey
  *   A figure is an error text if the user lacks the permission for it.
- * @typedef {{ db: string, match: string, cursor: string, rows: Content[][] }} Search
+ * @typedef {{ db: string, match: string, type: string, cursor: string, rows: Content[][] }} Search
  */
 
 import { explain, forgetRefusals, get } from "./api.js";
@@ -18,6 +18,10 @@ import { queueLink } from "./queues.js";
 /** One search continues until it has this many keys, or has made this many requests. Each request scans about 100 keys. */
 const KEYS_WANTED = 50;
 const REQUESTS_MAX = 200;
+
+/** Readable names for the replies to TYPE that Redis's modules define. @type {Record<string, string>} */
+const TYPE_NAMES = { "ReJSON-RL": "JSON", "MBbloom--": "Bloom filter", MBbloomCF: "cuckoo filter" };
+const TYPES = ["string", "list", "set", "zset", "hash", "stream", ...Object.keys(TYPE_NAMES), "queue", "lock"];
 
 /** @type {Search | null} */
 let current = null;
@@ -37,6 +41,16 @@ function streamRow({ cut }, [id, fields], at) {
     return [code(id), code(words.join(" ") + (all ? ` … (the first ${fields.length / 2} of ${all / 2} fields)` : ""))];
 }
 
+/** @param {(string | number | null)[]} info The reply to BF.INFO or CF.INFO. */
+function filterRows(info) {
+    const rows = [];
+    for (let at = 0; at < info.length; at += 2) {
+        const [name, figure] = [String(info[at]), info[at + 1]];
+        rows.push([name, name === "Size" ? bytes(Number(figure)) : String(figure ?? "none")]);
+    }
+    return rows;
+}
+
 /** The caption and the contents of one page of a key. @param {Key} key @param {string} cursor @returns {Element[]} */
 function describe(key, cursor) {
     const { type, length, value } = key;
@@ -46,6 +60,12 @@ function describe(key, cursor) {
     if (type === "string") {
         const range = cursor === key.cursor ? "" : `; bytes ${Number(cursor) + 1} to ${Number(key.cursor) || length} are shown`;
         return [note(`string, ${plural(length, "byte")}${range}`), make("pre", {}, value)];
+    }
+    if (type === "ReJSON-RL") {
+        return [note(key.is_cut ? "JSON, shown in part; JSON.GET with a path reads the rest" : "JSON"), make("pre", {}, value)];
+    }
+    if (type === "MBbloom--" || type === "MBbloomCF") {
+        return [note(`${TYPE_NAMES[type]}; a filter does not store its items`), table([], filterRows(value))];
     }
     if (type === "stream") {
         const rows = /** @type {[string, string[]][]} */ (value).map((entry, at) => streamRow(key, entry, at));
@@ -90,7 +110,7 @@ function row(db, key) {
     if (key.id === null) return [name, "unknown", "unknown", "unknown"];
     return [
         key.type === "queue" ? make("a", { href: queueLink(db, key.id) }, name) : button(name, "link", () => showKey(db, key)),
-        key.type,
+        TYPE_NAMES[key.type] ?? key.type,
         typeof key.ttl_ms !== "number" ? "unknown" : key.ttl_ms > 0 ? duration(key.ttl_ms) : "none",
         typeof key.bytes === "number" ? bytes(key.bytes) : "unknown",
     ];
@@ -98,13 +118,13 @@ function row(db, key) {
 
 /** @param {Search} search */
 async function scan(search) {
-    const { db, match, rows } = search;
+    const { db, match, type, rows } = search;
     find("#more").hidden = true;
     try {
         const wanted = rows.length + KEYS_WANTED;
         for (let step = 0; rows.length < wanted && step < REQUESTS_MAX && (step === 0 || search.cursor !== "0"); step++) {
             /** @type {{ cursor: string, keys: ListedKey[] }} */
-            const found = await get(`keys?db=${db}&cursor=${search.cursor}&match=${match}`);
+            const found = await get(`keys?db=${db}&cursor=${search.cursor}&match=${match}&type=${type}`);
             if (search !== current) return;
             search.cursor = found.cursor;
             rows.push(...found.keys.map((key) => row(db, key)));
@@ -121,7 +141,8 @@ async function scan(search) {
 function search() {
     forgetRefusals();
     shownRequest++;
-    current = { db: encodeURIComponent(valueOf("#db")), match: encodeURIComponent(valueOf("#match")), cursor: "0", rows: [] };
+    const [db, match, type] = ["#db", "#match", "#key-type"].map((field) => encodeURIComponent(valueOf(field)));
+    current = { db, match, type, cursor: "0", rows: [] };
     find("#key-list").replaceChildren();
     find("#key").replaceChildren();
     find("#key").hidden = true;
@@ -135,6 +156,7 @@ export function repeatSearch() {
 }
 
 export function startKeys() {
+    find("#key-type").append(...TYPES.map((type) => make("option", { value: type }, TYPE_NAMES[type] ?? type)));
     onSubmit("#search", search);
     find("#more").addEventListener("click", () => current && scan(current));
 }

@@ -11,8 +11,8 @@ pub(super) const MONITORING: &[Parameter] = &[
         "Selects the keyspace notifications to publish, as a string of letters. The channel types are keyspace (`K`), keyevent \
          (`E`), and the Redis 8.8 channels that also name fields (`S`, `T`, `I`, `V`); without a channel type nothing is published. \
          The event classes are generic commands (`g`), strings (`$`), lists (`l`), sets (`s`), hashes (`h`), sorted sets (`z`), \
-         streams (`t`), expired keys (`x`), evicted keys (`e`), all of these (`A`), and new keys (`n`). `d` is accepted but has no \
-         effect. `m` (key misses) is rejected, because reads are not in the log. Each node notifies its own subscribers as it \
+         streams (`t`), JSON and filters (`d`), expired keys (`x`), evicted keys (`e`), all of these (`A`), and new keys (`n`). \
+         `m` (key misses) is rejected, because reads are not in the log. Each node notifies its own subscribers as it \
          applies the log, so all nodes publish the same events.",
     ),
     node("slowlog-log-slower-than", count(-1, i64::MAX), "10000").doc(

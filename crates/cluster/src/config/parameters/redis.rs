@@ -144,7 +144,7 @@ pub(super) const REDIS: &[Parameter] = &[
     no_effect_bool("dynamic-hz", "yes", EXPIRY),
     node("enable-module-command", Kind::Enum(&["no", "yes", "local"]), "no")
         .fixed("can't set immutable config: there are no modules")
-        .doc("Fixed: modules are not supported."),
+        .doc("Fixed: modules cannot be loaded."),
     node("enable-protected-configs", Kind::Enum(&["no", "yes", "local"]), "no")
         .fixed("can't set immutable config: dir and dbfilename never change while a node runs")
         .doc("Fixed: `dir` and `dbfilename` cannot be changed while a node is running."),

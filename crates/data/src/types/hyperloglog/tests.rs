@@ -42,7 +42,7 @@ fn the_hash_is_the_published_one() {
         (b"a longer element of 31 bytes...", 0xc126_cea6_3147_d58c),
     ];
     for (bytes, expected) in cases {
-        assert_eq!(hash::murmur64a(bytes), expected, "{bytes:?}");
+        assert_eq!(crate::types::murmur::murmur64a(bytes, SEED), expected, "{bytes:?}");
     }
 }
 

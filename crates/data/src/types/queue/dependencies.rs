@@ -69,12 +69,17 @@ impl Queue {
 
     /// Records that a job has completed. The jobs that waited only for it become due.
     pub(super) fn release_dependents(&mut self, number: u64, now_ms: u64) {
-        // A dead-letter job could not tell later whether a missing dependency has completed or was cancelled.
-        let is_dead = |reader: &u64| self.job(*reader).is_some_and(Job::is_dead_letter);
-        for reader in Vec::from_iter(numbers_at(&self.readers, number).filter(is_dead)) {
+        self.release_dead(number, |_| true);
+        self.release_waiting(number, now_ms);
+    }
+
+    /// Removes a dependency from dead-letter jobs, which could not tell later whether it has completed or was cancelled.
+    pub(super) fn release_dead(&mut self, number: u64, is_released: impl Fn(u64) -> bool) {
+        let is_meant =
+            |reader: &u64| self.job(*reader).is_some_and(Job::is_dead_letter) && is_released(*reader);
+        for reader in Vec::from_iter(numbers_at(&self.readers, number).filter(is_meant)) {
             self.remove_dependency(reader, number);
         }
-        self.release_waiting(number, now_ms);
     }
 
     /// Like [`Self::release_dependents`], but leaves dead-letter jobs as they are.
@@ -113,7 +118,15 @@ impl Queue {
         if dependents.is_empty() || is_injected(Bug::DependentWaitsForFailedJob) {
             return;
         }
-        let id = self.job(number).map(Job::id).unwrap_or_default();
+        self.fail_soon(&self.job(number).map(Job::id).unwrap_or_default(), dependents);
+    }
+
+    /// Like [`Self::fail_dependents`], for a job that has left the queue.
+    pub(super) fn fail_dependents_of_removed(&mut self, job: &Job) {
+        self.fail_soon(&job.id(), self.dependents_of(job.number));
+    }
+
+    fn fail_soon(&mut self, id: &[u8], dependents: Vec<u64>) {
         let reason = [&b"a dependency did not complete: "[..], &id[..id.len().min(SHOWN_BYTES_MAX)]].concat();
         for dependent in dependents {
             if self.job(dependent).is_some_and(|job| job.expires_at_ms == 0) {

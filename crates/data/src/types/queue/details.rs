@@ -31,6 +31,8 @@ pub struct Details {
     pub is_retained: bool,
     /// It is finished, and a later job with its name has left the queue.
     pub is_superseded: bool,
+    /// Its generated ID has become the name of a follow-up job.
+    pub has_follow_up: bool,
 }
 
 static NONE: Details = Details {
@@ -42,6 +44,7 @@ static NONE: Details = Details {
     failed_run: 0,
     is_retained: false,
     is_superseded: false,
+    has_follow_up: false,
 };
 
 impl Job {
@@ -69,7 +72,12 @@ impl Job {
 
 impl Details {
     pub(super) fn put(&self, out: &mut Vec<u8>) {
-        put_varint(out, u64::from(self.is_retained) | (u64::from(self.is_superseded) << 1));
+        put_varint(
+            out,
+            u64::from(self.is_retained)
+                | (u64::from(self.is_superseded) << 1)
+                | (u64::from(self.has_follow_up) << 2),
+        );
         put_bytes(out, &self.task_name);
         [self.max_tries, self.backoff_ms].iter().for_each(|n| put_varint(out, n.map_or(0, |n| n + 1)));
         put_bytes(out, &self.trace);
@@ -89,10 +97,11 @@ impl Details {
             failed_run: take_varint(bytes)?,
             is_retained: flags & 1 != 0,
             is_superseded: flags & 2 != 0,
+            has_follow_up: flags & 4 != 0,
         };
-        let is_valid = flags < 4 && details != NONE && details.inputs.is_sorted_by(|a, b| a < b);
+        let is_valid = flags < 8 && details != NONE && details.inputs.is_sorted_by(|a, b| a < b);
         if is_valid { Ok(details) } else { Err(DecodeError) }
     }
 }
 
-footprint!(Details: task_name, trace, inputs; max_tries, backoff_ms, failed_run, is_retained, is_superseded);
+footprint!(Details: task_name, trace, inputs; max_tries, backoff_ms, failed_run, is_retained, is_superseded, has_follow_up);

@@ -341,9 +341,15 @@ fn has_valid_details(job: &Job) -> bool {
         && (job.request.is_none() || matches!(job.state, State::Claimed { .. }))
 }
 
+pub(super) fn has_valid_size(job: &Job) -> bool {
+    // The current task of a saga is a copy of a step.
+    let tasks = tasks(job).skip(usize::from(job.saga.is_some()));
+    job.name.len() + tasks.map(text_bytes).sum::<usize>() <= TEXT_BYTES_MAX
+}
+
 fn is_valid_plain_job(job: &Job) -> bool {
     let is_result = matches!(job.state, State::Ended { how: JobOutcome::Done, .. }) && job.result.is_some();
-    job.name.len() + text_bytes(&job.task) <= TEXT_BYTES_MAX
+    has_valid_size(job)
         && (!job.is_finished() || job.is_dead_letter() || is_result)
         && (job.schedule.is_empty() || !job.name.is_empty() && Schedule::parse(&job.schedule).is_some())
 }
@@ -358,5 +364,5 @@ fn is_valid_saga(job: &Job, saga: &Saga) -> bool {
         && !matches!(job.state, State::Ended { how: JobOutcome::DeadLetter, .. })
         && saga.steps.len() <= STEPS_MAX
         && saga.steps.iter().all(|step| step.within_ms <= YEAR_MS)
-        && job.name.len() + tasks(job).skip(1).map(text_bytes).sum::<usize>() <= TEXT_BYTES_MAX
+        && has_valid_size(job)
 }

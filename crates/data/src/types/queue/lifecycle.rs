@@ -61,6 +61,7 @@ impl Queue {
     fn append(&mut self, mut job: Job) -> Option<&Job> {
         self.last_number = self.next_number(&job)?;
         job.number = self.last_number;
+        self.note_follow_up(&job.name);
         let may_run = !self.is_name_in_use(&job.name) || is_injected(Bug::NameRunsTwice);
         job.state = job.first_state(may_run);
         self.link(&job);

@@ -1,21 +1,25 @@
 //! The three-way merge of a queue, which brings back the changes that a takeover has lost.
 
-use std::collections::BTreeSet;
-
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use super::dump::{JOBS_MAX, NUMBER_MAX, detach};
+use super::dump::{JOBS_MAX, NUMBER_MAX, detach, has_valid_size};
 use super::{Job, JobOutcome, Queue, State};
+
+/// Precedes the ID of an added job that would otherwise share a generated ID with an unrelated job.
+const RENAMED_PREFIX: &[u8] = b"replayed:";
 
 impl Queue {
     /// Applies the changes of jobs between two restored queues. A job that has changed here too stays as it is, and added jobs are numbered
-    /// after those of this queue. It ignores the jobs in `except`. Returns `None` if the result has too many jobs.
+    /// after those of this queue. It ignores the jobs in `except`. The removal of a job in `cancelled` fails its dependents.
+    /// Returns `None` if the result has too many jobs.
     #[must_use]
     pub fn merged(
         mut self,
         base: &Self,
         changed: &Self,
         except: &BTreeSet<u64>,
+        cancelled: &BTreeSet<u64>,
         now_ms: u64,
     ) -> Option<Self> {
         let shift = self.last_number.saturating_sub(base.last_number);
@@ -25,9 +29,14 @@ impl Queue {
         numbers.sort_unstable();
         numbers.dedup();
         numbers.retain(|number| !except.contains(number));
+        let added = changed.jobs_from(base.last_number.saturating_add(1)).filter(|_| shift > 0);
+        let renamed =
+            BTreeMap::from_iter(added.filter_map(|job| {
+                Some((job.number, self.renamed(job, renumber(job.number), base, changed)?))
+            }));
         let mut merged = Vec::new();
         for number in numbers {
-            let (old, new) = (base.job(number), changed.job(number));
+            let (old, new) = (base.job(number), renamed.get(&number).or_else(|| changed.job(number)));
             let applies = match old {
                 Some(old) => self.take_if_unchanged(old, new),
                 None => number > base.last_number && new.is_some_and(|job| !self.has_equivalent(job)),
@@ -50,12 +59,22 @@ impl Queue {
         // These change other jobs, so they follow all comparisons.
         for (number, names) in merged {
             match self.job(number).map(|job| job.state) {
-                // It may have been cancelled.
-                None => self.release_waiting(number, now_ms),
+                None if let Some(job) = base.job(number).filter(|_| cancelled.contains(&number)) => {
+                    self.fail_dependents_of_removed(job)
+                }
+                // It may have been dropped as a dead-letter job. Then its dependents in `changed` still name it.
+                None => {
+                    self.release_dead(number, |reader| {
+                        reader <= base.last_number
+                            && changed.job(reader).is_some_and(|job| !job.after.contains(&number))
+                    });
+                    self.release_waiting(number, now_ms);
+                }
                 Some(State::Ended { how: JobOutcome::Done, .. }) => self.release_dependents(number, now_ms),
                 Some(State::Ended { .. }) => self.fail_dependents(number),
                 Some(_) => {}
             }
+            self.note_follow_up(names[0]);
             names.into_iter().for_each(|name| self.unblock_next(name));
         }
         if self.retained > 0 {
@@ -65,6 +84,18 @@ impl Queue {
         self.checked_until_ms = 0;
         self.prune_finished();
         (self.len() as u64 <= JOBS_MAX && self.last_number <= NUMBER_MAX).then_some(self)
+    }
+
+    /// An added job under another name, if its ID would also stand for an unrelated job once it has this number.
+    fn renamed(&self, job: &Job, number: u64, base: &Self, changed: &Self) -> Option<Job> {
+        let id = if job.name.is_empty() {
+            let new_id = number.to_string().into_bytes();
+            (self.has_name(&new_id) || changed.has_name(&new_id)).then(|| job.id())
+        } else {
+            // The follow-up of a job that both queues had keeps its name.
+            self.with_generated_id(&job.name).filter(|own| own.number > base.last_number).map(Job::id)
+        }?;
+        Some(Job { name: [RENAMED_PREFIX, &id].concat().into(), ..job.clone() }).filter(has_valid_size)
     }
 
     /// Removes the job that `old` describes, unless it has changed. The runs of a recurring job do not prevent its end or its replacement.

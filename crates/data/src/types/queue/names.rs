@@ -52,9 +52,15 @@ impl Queue {
         }
     }
 
-    /// Like [`Self::resolve_id`]. From cluster version 8 on, it also takes a UID, and `007` is only a name.
+    /// Like [`Self::resolve_id`]. From cluster version 8 on, it also takes a UID, and `007` is only a name. Follow-up jobs
+    /// do not hide an unfinished job.
     #[must_use]
     pub fn find(&self, id: &[u8], level: &Behaviour) -> Vec<u64> {
+        if let Some(first) =
+            self.with_generated_id(id).filter(|job| job.details().has_follow_up && !job.is_finished())
+        {
+            return [first].into_iter().chain(self.of_name(id, false)).map(|job| job.number).collect();
+        }
         if !level.identifies_jobs || parse_number(id).is_some() {
             return self.resolve_id(id);
         }
@@ -63,6 +69,17 @@ impl Queue {
             numbers.extend(self.last_finished(id).or_else(|| Some(self.job(parse_uid(id)?)?.number)));
         }
         numbers
+    }
+
+    /// Like [`Self::find`], for `QJOB`. A completed job does not hide its dead follow-up.
+    #[must_use]
+    pub fn find_to_manage(&self, id: &[u8], level: &Behaviour) -> Vec<u64> {
+        let found = self.find(id, level);
+        let first = self
+            .with_generated_id(id)
+            .filter(|job| job.details().has_follow_up && job.is_done() && found == [job.number]);
+        let dead = first.and_then(|_| self.job(self.last_finished(id)?)).filter(|job| job.is_dead_letter());
+        dead.map_or(found, |job| vec![job.number])
     }
 
     /// The jobs whose state an ID reports. A name does not fall back to an earlier job when its last job has left the queue.
@@ -83,20 +100,43 @@ impl Queue {
         }
     }
 
-    /// Whether a name is a UID, or the generated ID of a job in the queue.
+    /// The unnamed job whose generated ID this is.
     #[must_use]
-    pub fn is_generated_id(queue: Option<&Self>, name: &[u8]) -> bool {
-        parse_uid(name).is_some()
-            || parse_number(name).and_then(|number| queue?.job(number)).is_some_and(|job| job.name.is_empty())
+    pub fn with_generated_id(&self, id: &[u8]) -> Option<&Job> {
+        self.job(parse_number(id)?).filter(|job| job.name.is_empty())
+    }
+
+    pub(super) fn has_name(&self, name: &[u8]) -> bool {
+        [false, true].iter().any(|over| self.of_name(name, *over).next().is_some())
+    }
+
+    /// Whether a name is a UID, or the generated ID of a job that the new job cannot be a follow-up of. A follow-up comes from a worker
+    /// that has had the job, at the latest in the transaction that completes it, or from another follow-up.
+    #[must_use]
+    pub fn is_id_of_unrelated_job(queue: Option<&Self>, name: &[u8], now_ms: u64) -> bool {
+        let may_continue = |job: &Job| match job.state {
+            _ if job.details().has_follow_up => true,
+            State::Ended { since_ms, .. } if job.is_done() => since_ms == now_ms,
+            _ => job.tries > 0,
+        };
+        let is_taken = |queue: &Self| {
+            queue.with_generated_id(name).is_some_and(|job| !may_continue(job)) && !queue.has_name(name)
+        };
+        parse_uid(name).is_some() || queue.is_some_and(is_taken)
+    }
+
+    /// Called when a job with this name is added.
+    pub(super) fn note_follow_up(&mut self, name: &[u8]) {
+        let is_first = |job: &&Job| self.identifies_jobs && job.tries > 0 && !job.details().has_follow_up;
+        if let Some(number) = self.with_generated_id(name).filter(is_first).map(|job| job.number) {
+            self.update_job(number, |job| job.change_details(|details| details.has_follow_up = true));
+        }
     }
 
     /// The number of a new job. An unnamed job skips the numbers that are names of other jobs.
     pub(super) fn next_number(&self, job: &Job) -> Option<u64> {
         let is_name = |number: u64| {
-            self.names.iter().any(|names| !names.is_empty())
-                && [false, true]
-                    .iter()
-                    .any(|over| self.of_name(number.to_string().as_bytes(), *over).next().is_some())
+            self.names.iter().any(|names| !names.is_empty()) && self.has_name(number.to_string().as_bytes())
         };
         let skips = self.identifies_jobs && job.name.is_empty();
         (self.last_number.checked_add(1)?..=u64::MAX).find(|number| !skips || !is_name(*number))

@@ -36,7 +36,8 @@ pub struct Entry {
     pub note: &'static str,
 }
 
-const MODULES: &str = "there are no modules: no JSON, search, time series or Bloom filters";
+const MODULES: &str =
+    "no modules can be loaded or unloaded; JSON, Bloom filters and cuckoo filters are built in";
 const SLOTS: &str = "slots move with QUORATE SLOTS MOVE and QUORATE REBALANCE, and nodes join with `--join`";
 const REPLICATION: &str = "replication is the log that all nodes share, not a stream from a primary";
 

@@ -361,9 +361,13 @@ fn estimate_bytes(key: &[u8], value: &Value, samples: usize) -> usize {
     const PACKED_PART_BYTES: usize = 2;
     /// The hash and length of an element, its slot in a tree node, and its share of the node's spare capacity.
     const PART_BYTES: usize = 32;
-    let value_bytes = match value.parts() {
-        Parts::String(string) => string.len(),
-        Parts::Collection(collection) => {
+    let value_bytes = match (value, value.parts()) {
+        // Their fields differ too much for a sample.
+        (Value::Json(document), _) => COLLECTION_BYTES + document.byte_len(),
+        (Value::Bloom(filter), _) => COLLECTION_BYTES + filter.byte_len(),
+        (Value::Cuckoo(filter), _) => COLLECTION_BYTES + filter.byte_len(),
+        (_, Parts::String(string)) => string.len(),
+        (_, Parts::Collection(collection)) => {
             let is_packed = !matches!(value.encoding(), "hashtable" | "skiplist");
             let part_bytes = if is_packed { PACKED_PART_BYTES } else { PART_BYTES };
             let looked_at = collection.field_count().min(samples);

@@ -5,8 +5,11 @@ use std::cell::Cell;
 use quorate_data::encodings::EncodingRules;
 use quorate_data::error::CommandError;
 use quorate_data::random::Random;
+use quorate_data::types::bloom::Bloom;
+use quorate_data::types::cuckoo::Cuckoo;
 use quorate_data::types::expirations::Expirations;
 use quorate_data::types::hash::Hash;
+use quorate_data::types::json::Document;
 use quorate_data::types::list::List;
 use quorate_data::types::queue::Queue;
 use quorate_data::types::set::Set;
@@ -187,6 +190,9 @@ macro_rules! reads {
         get_type!($view, get_sorted_set, as_sorted_set, SortedSet, "sorted set");
         get_type!($view, get_stream, as_stream, Stream, "stream");
         get_type!($view, get_queue, as_queue, Queue, "work queue");
+        get_type!($view, get_json, as_json, Document, "JSON document");
+        get_type!($view, get_bloom, as_bloom, Bloom, "Bloom filter");
+        get_type!($view, get_cuckoo, as_cuckoo, Cuckoo, "cuckoo filter");
 
         /// The rules that choose the encodings of values.
         #[must_use]
@@ -374,6 +380,19 @@ impl<'a> WriteCtx<'a> {
         self.keyspace.modify(self.db, hash, key)
     }
 
+    /// Like [`Self::modify_string`], for a string that may grow, and otherwise changes only within these byte ranges.
+    pub(crate) fn edit_string(
+        &mut self,
+        key: &[u8],
+        ranges: impl Iterator<Item = std::ops::Range<usize>>,
+    ) -> Result<Option<&mut Str>, CommandError> {
+        if self.get_string(key)?.is_none() {
+            return Ok(None);
+        }
+        let hash = self.hash(key);
+        self.keyspace.modify_ranges(self.db, hash, key, ranges).map(Value::as_string_mut).transpose()
+    }
+
     modify_type!(modify_string, get_string, as_string_mut, Str, "string");
     modify_type!(modify_list, get_list, as_list_mut, List, "list");
     modify_type!(modify_set, get_set, as_set_mut, Set, "set");
@@ -381,6 +400,7 @@ impl<'a> WriteCtx<'a> {
     modify_type!(modify_sorted_set, get_sorted_set, as_sorted_set_mut, SortedSet, "sorted set");
     modify_type!(modify_stream, get_stream, as_stream_mut, Stream, "stream");
     modify_type!(modify_queue, get_queue, as_queue_mut, Queue, "work queue");
+    modify_type!(modify_json, get_json, as_json_mut, Document, "JSON document");
 
     /// The stream at a key, if there is one, for changing its consumer groups. This does not count as a change for WATCH.
     pub(crate) fn modify_groups(&mut self, key: &[u8]) -> Option<&mut Stream> {

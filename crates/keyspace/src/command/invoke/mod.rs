@@ -9,6 +9,7 @@
 
 pub(crate) mod context;
 pub(crate) mod execute;
+mod isolated;
 pub(crate) mod meter;
 pub(crate) mod panic_isolation;
 pub(crate) mod speculation;

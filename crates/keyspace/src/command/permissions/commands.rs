@@ -4,8 +4,10 @@ use std::sync::LazyLock;
 
 use super::rules::RuleProblem;
 use crate::command::server::acl::categories_at;
-use crate::command::{Categories, Command, compatibility, lookup, lookup_session_only, subcommand, table};
-use crate::state::users::{Allowed, COMMANDS_MAX, Commands};
+use crate::command::{
+    ALWAYS_KNOWN_LEVEL, Categories, Command, compatibility, lookup, lookup_session_only, subcommand, table,
+};
+use crate::state::users::{Allowed, Commands};
 
 impl Commands {
     /// Whether a command is allowed, regardless of its keys.
@@ -61,11 +63,15 @@ fn validate_name(allows: bool, what: &str) -> Result<(), RuleProblem> {
 /// Whether a rule names a command or category of a later cluster version. Older binaries reject such a rule, so all nodes must.
 pub(super) fn needs_later_level(rule: &[u8], level: u16) -> bool {
     let rule = rule.trim_ascii_start().strip_prefix(b"(").unwrap_or(rule).to_ascii_lowercase();
-    let names = rule
-        .split(|byte| b" )".contains(byte))
-        .filter_map(|word| word.strip_prefix(b"+").or_else(|| word.strip_prefix(b"-")));
-    let mut names = names.filter_map(|name| std::str::from_utf8(name).ok());
-    names.any(|name| match name.strip_prefix('@') {
+    let is_unknown = |word: &[u8]| is_later(word, level.max(ALWAYS_KNOWN_LEVEL));
+    rule.strip_suffix(b")").unwrap_or(&rule).split(u8::is_ascii_whitespace).any(is_unknown)
+        // Released binaries find the names that they know by this less exact split.
+        || rule.split(|byte| b" )".contains(byte)).any(|word| is_later(word, level) && !is_unknown(word))
+}
+
+fn is_later(word: &[u8], level: u16) -> bool {
+    let name = std::str::from_utf8(word).ok().and_then(|word| word.strip_prefix(['+', '-']));
+    name.is_some_and(|name| match name.strip_prefix('@') {
         Some(category) => {
             category_of(category.as_bytes()).is_some_and(|category| !categories_at(level).contains(category))
         }
@@ -166,7 +172,6 @@ static NUMBERS: LazyLock<Numbers> = LazyLock::new(|| {
         by_address.push((address_of(command), commands.len()));
         commands.push(command);
     }
-    assert!(commands.len() <= COMMANDS_MAX, "{} commands", commands.len());
     by_address.sort_unstable();
     Numbers { commands, listed, by_address }
 });

@@ -298,6 +298,7 @@ impl<'a> Reply<'a> {
             ..Reply::discard()
         };
         run(&mut inner);
+        self.work = inner.work;
         let (end, length) = (inner.mark(), inner.encoded_len());
         if end.is_cut {
             self.set_too_large();

@@ -54,6 +54,8 @@ pub struct Reply<'a> {
     is_neutral: bool,
     /// See [`Reply::preview`].
     is_preview: bool,
+    /// See [`Reply::set_work`].
+    work: u32,
 }
 
 struct Out<'a> {
@@ -113,6 +115,7 @@ enum Element {
     Named,
     Example,
     Written,
+    Conditional,
 }
 
 impl<'a> Reply<'a> {
@@ -152,7 +155,18 @@ impl<'a> Reply<'a> {
             is_unmeasured: false,
             is_neutral: false,
             is_preview: false,
+            work: 0,
         }
+    }
+
+    /// Records the steps that a command on a document or a filter has taken, even if it fails. A read that is executed twice counts once.
+    pub(crate) fn set_work(&mut self, steps: usize) {
+        self.work = u32::try_from(steps).unwrap_or(u32::MAX);
+    }
+
+    /// That work in script steps, for the budget of a script or a job.
+    pub(crate) fn script_steps(&self) -> u64 {
+        8 * u64::from(self.work)
     }
 
     /// Removes the size limit at cluster versions that have none.

@@ -3,7 +3,7 @@
 
 use quorate_resp::{Protocol, Writer, parse_integer};
 
-use super::Reply;
+use super::{Element, Reply};
 
 pub(super) const NULL_ARRAY: u8 = b'A';
 pub(super) const PAIRS: u8 = b'P';
@@ -12,6 +12,9 @@ pub(super) const NAMED: u8 = b'N';
 pub(super) const NAME: u8 = b'n';
 pub(super) const ATTRIBUTE: u8 = b'a';
 pub(super) const PUSH: u8 = b'u';
+/// Each of these is followed by that many bytes of elements, which only one protocol has.
+const IN_RESP2: u8 = b'2';
+const IN_RESP3: u8 = b'3';
 
 #[cold]
 pub(super) fn put(writer: &mut Writer<'_>, kind: u8, n: usize) {
@@ -33,12 +36,45 @@ impl<'a> Reply<'a> {
         if self.is_neutral { self.write(|w| put(w, kind, n)) } else { self.write(write) }
     }
 
+    /// Writes elements that differ between the protocols. Both functions run, because the hash covers both forms.
+    pub(crate) fn by_protocol(
+        &mut self,
+        resp2: impl FnOnce(&mut Reply<'_>),
+        resp3: impl FnOnce(&mut Reply<'_>),
+    ) {
+        let mut bytes = Vec::with_capacity(64);
+        resp2(&mut Reply::neutral(&mut bytes));
+        self.conditional(IN_RESP2, &bytes);
+        bytes.clear();
+        resp3(&mut Reply::neutral(&mut bytes));
+        self.conditional(IN_RESP3, &bytes);
+    }
+
+    fn conditional(&mut self, kind: u8, elements: &[u8]) {
+        self.account(Element::Conditional, elements);
+        let protocol = if kind == IN_RESP2 { Protocol::Resp2 } else { Protocol::Resp3 };
+        if self.is_neutral || self.is_too_large() {
+            self.write(|w| {
+                put(w, kind, elements.len());
+                w.raw(elements);
+            });
+        } else if self.out.as_ref().is_some_and(|out| out.protocol == protocol) {
+            let accounts = (self.hash.take(), self.bytes_left.take());
+            self.replay(elements);
+            (self.hash, self.bytes_left) = accounts;
+        }
+    }
+
     /// Replays the bytes of a [neutral](Self::neutral) reply in this reply's protocol.
     pub fn replay(&mut self, mut bytes: &[u8]) {
         while let Some(end) = memchr::memchr(b'\n', bytes).filter(|end| *end >= 2) {
             let (kind, text) = (bytes[0], &bytes[1..end - 1]);
             let n = parse_integer(text).unwrap_or(0).unsigned_abs() as usize;
-            let length = end + 1 + if matches!(kind, b'$' | b'=') { n + 2 } else { 0 };
+            let length = match kind {
+                b'$' | b'=' => end + n + 3,
+                IN_RESP2 | IN_RESP3 => end + n + 1,
+                _ => end + 1,
+            };
             let Some((element, rest)) = bytes.split_at_checked(length) else { return };
             match kind {
                 b'_' => self.null(),
@@ -54,6 +90,7 @@ impl<'a> Reply<'a> {
                     }
                 }
                 b'$' if self.is_preview => self.bulk(&element[end + 1..length - 2]),
+                IN_RESP2 | IN_RESP3 => self.conditional(kind, &element[end + 1..]),
                 NULL_ARRAY => self.null_array(),
                 PAIRS => self.pairs(n),
                 PAIR => self.pair(),
@@ -98,6 +135,8 @@ mod tests {
         reply.big_number("123");
         reply.verbatim(*b"txt", b"x\ny");
         reply.example_attribute();
+        reply.by_protocol(|resp2| resp2.null_array(), |resp3| resp3.double(0.5));
+        reply.by_protocol(|_| {}, |resp3| resp3.array(1));
         reply.example_push();
     }
 

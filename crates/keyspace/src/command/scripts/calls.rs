@@ -47,6 +47,10 @@ pub(super) trait Calls<'a> {
             Ok(Some(name)) => self.call_by_real_name(&[&[&name[..]], &args[1..]].concat(), &mut reply),
             Err(_) => reply.reject(None, CallContext::Script, &UNKNOWN_COMMAND),
         }
+        if let steps @ 1.. = reply.script_steps() {
+            // Beyond the budget, the next charge ends the script.
+            _ = shared.charge(steps);
+        }
         let bytes = reply.encoded_len() - start;
         if reply.is_truncated() || bytes > bytes_max {
             out.truncate(start);
@@ -93,7 +97,7 @@ pub(super) fn check_read_only(command: &Command) -> Result<(), CommandError> {
 
 /// Replies to `redis.acl_check_cmd` with 1 or 0.
 fn acl_check_cmd(keyspace: &Keyspace, user: u64, args: &[&[u8]], reply: &mut Reply<'_>) {
-    match command::named(args) {
+    match command::named(args).filter(|command| command.is_known_at(keyspace.level())) {
         Some(command) => {
             let may =
                 command.accepts_arg_count(args.len()) && keyspace.check_acl(user, command, args).is_ok();

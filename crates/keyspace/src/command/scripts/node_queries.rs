@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use quorate_data::error::CommandError;
 
 use crate::command::invoke::context::ReadCtx;
+use crate::command::modules;
 use crate::command::reply::Reply;
 use crate::state::access_set::AllKeys;
 
@@ -96,6 +97,9 @@ fn info_text(ctx: &ReadCtx<'_>) -> String {
     }
     if asked("replication") {
         out += "# Replication\r\nrole:master\r\n\r\n";
+    }
+    if asked("modules") && ctx.keyspace.level().has_module_types {
+        let _ = write!(out, "# Modules\r\n{}\r\n", modules::info(ctx.keyspace.level()));
     }
     if asked("keyspace") {
         ctx.keyspace.needs_all(AllKeys::Loaded);

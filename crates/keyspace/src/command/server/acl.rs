@@ -1,12 +1,13 @@
 //! The `ACL` subcommands that read or change the cluster's users. The session handles those about a connection or a node.
 
 use quorate_data::error::CommandError;
+use quorate_data::level::{Behaviour, behaviour};
 
 use crate::command::Command;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::permissions::{RuleError, categories, category_of, check_level};
 use crate::command::reply::Reply;
-use crate::command::{Categories, Props, lookup, lookup_session_only, resolve};
+use crate::command::{Categories, Props, lookup, lookup_session_only, resolve, unknown_at};
 use crate::state::users::DEFAULT_NAME;
 
 type Outcome = Result<(), CommandError>;
@@ -99,7 +100,10 @@ pub(crate) fn users(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 
 /// The ACL categories that exist at a cluster version.
 pub(crate) fn categories_at(level: u16) -> Categories {
-    if level < 6 { Categories::all() - Categories::LOCK - Categories::QUEUE } else { Categories::all() }
+    let mut known = Categories::all();
+    known.set(Categories::LOCK | Categories::QUEUE, level >= 6);
+    known.set(Categories::JSON | Categories::BLOOM | Categories::CUCKOO, behaviour(level).has_module_types);
+    known
 }
 
 /// `ACL CAT [category]`
@@ -139,11 +143,11 @@ pub(crate) fn dryrun(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let command = match lookup_session_only(line[0]).filter(|_| ctx.keyspace.level().has_newer_options) {
         Some(command) if command.accepts_arg_count(line.len()) => command,
         Some(command) => return Err(CommandError::wrong_arity(command.name)),
-        None => resolve_dryrun(line)?,
+        None => resolve_dryrun(line, ctx.keyspace.level())?,
     };
     let inner = ctx.keyspace.effective_line(line);
     let nested = (inner.len() < line.len())
-        .then(|| resolve_dryrun(inner))
+        .then(|| resolve_dryrun(inner, ctx.keyspace.level()))
         .transpose()?
         .map(|command| (command, inner));
     let denial = |(command, line)| {
@@ -158,11 +162,12 @@ pub(crate) fn dryrun(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     Ok(())
 }
 
-fn resolve_dryrun(line: &[&[u8]]) -> Result<&'static Command, CommandError> {
+fn resolve_dryrun(line: &[&[u8]], level: &Behaviour) -> Result<&'static Command, CommandError> {
     // Redis treats the subcommands of DEBUG as plain arguments, so any word is accepted.
     let debug =
         lookup(line[0]).filter(|debug| debug.has(Props::DEBUG) && debug.accepts_arg_count(line.len()));
-    debug.map_or_else(|| resolve(line), Ok).map_err(|error| {
+    let other = || unknown_at(level, line).map_or_else(|| resolve(line), Err);
+    debug.map_or_else(other, Ok).map_err(|error| {
         match error.text().starts_with("ERR wrong number of arguments") {
             true => error,
             false => {

@@ -12,16 +12,23 @@ use crate::command::reply::Reply;
 use crate::command::routing::unwrap_once;
 use crate::command::spec::variable_flags::{declared_flags, flags_by_arguments};
 use crate::command::{
-    Argument, ArgumentFlags, BeginSearch, Command, FindKeys, Flags, KeyFlags, KeyPositions, KeySpec, table,
+    ALWAYS_KNOWN_LEVEL, Argument, ArgumentFlags, BeginSearch, Command, FindKeys, Flags, KeyFlags,
+    KeyPositions, KeySpec, table,
 };
 
 type Outcome = Result<(), CommandError>;
 
 const INVALID_COMMAND: CommandError = CommandError::fixed("ERR Invalid command specified");
 
-/// The cluster version whose key flags are reported. Outside of the log it is the newest, which the session enforces.
+/// The cluster version that is reported. Outside of the log, the key flags are always the newest, which the session enforces.
 fn reported_level(ctx: &ReadCtx<'_>) -> &'static Behaviour {
-    if ctx.is_node_local() { behaviour(NEWEST) } else { ctx.keyspace.level() }
+    let level = ctx.keyspace.level();
+    match ctx.is_node_local() {
+        // Clients cache the table, so a node without any state omits nothing.
+        true if ctx.keyspace.index() == 0 => behaviour(NEWEST),
+        true => behaviour(level.level.max(ALWAYS_KNOWN_LEVEL)),
+        false => level,
+    }
 }
 
 /// Whether COMMAND reports a command at a cluster version. The release of version 6 reports its own commands at version 5, too.
@@ -87,7 +94,9 @@ pub(crate) fn command_list(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
         [_, _] => &|_| true,
         [_, _, by, what, value] if by.eq_ignore_ascii_case(b"filterby") => {
             match what.to_ascii_lowercase().as_slice() {
-                b"module" => &|_| false,
+                b"module" => &|command| {
+                    command.group.module().is_some_and(|name| value.eq_ignore_ascii_case(name.as_bytes()))
+                },
                 b"aclcat" => &|command| {
                     let mut names = command.all_categories().iter_names();
                     names.any(|(name, _)| value.eq_ignore_ascii_case(name.as_bytes()))
@@ -220,7 +229,8 @@ fn described_command(args: &[&[u8]], level: &Behaviour) -> Result<&'static Comma
     const WRONG_ARITY: CommandError =
         CommandError::fixed("ERR Invalid number of arguments specified for command");
     const NO_KEYS: CommandError = CommandError::fixed("ERR The command has no key arguments");
-    let mut command = args.first().and_then(|name| lookup(name)).ok_or(INVALID_COMMAND)?;
+    let known = args.first().and_then(|name| lookup(name)).filter(|command| command.is_known_at(level));
+    let mut command = known.ok_or(INVALID_COMMAND)?;
     if let (false, Some(word)) = (command.subcommands.is_empty(), args.get(1)) {
         command = subcommand(command, word).ok_or(INVALID_COMMAND)?;
     }
@@ -250,7 +260,8 @@ pub(crate) fn info(command: Option<&Command>, level: &Behaviour, reply: &mut Rep
     reply.int(command.arity.into());
     // Redis has this flag but does not report it.
     let flags = command.flags.difference(Flags::MAY_REPLICATE);
-    names(flags.iter_names().map(|(name, _)| name.to_ascii_lowercase()), reply);
+    let of_module = command.group.module().map(|_| "module".to_owned());
+    names(flags.iter_names().map(|(name, _)| name.to_ascii_lowercase()).chain(of_module), reply);
     let (first, last, step) = legacy_range(command.keys);
     reply.int(first);
     reply.int(last);
@@ -386,16 +397,18 @@ fn legacy_range(specs: &[KeySpec]) -> (i64, i64, i64) {
 pub(crate) fn docs(command: &Command, level: &Behaviour, reply: &mut Reply<'_>) {
     let subcommands = subcommands_of(command, level);
     reply.bulk(command.name.as_bytes());
-    let more = [!command.arguments.is_empty(), !subcommands.is_empty()];
+    let module = command.group.module();
+    let more = [module.is_some(), !command.arguments.is_empty(), !subcommands.is_empty()];
     reply.map(4 + more.into_iter().filter(|&there| there).count());
-    let group = command.group.name();
+    let group = module.map_or(command.group.name(), |_| "module");
+    let summary = command.old_summary.filter(|_| !level.has_module_types).unwrap_or(command.summary);
     let fields = [
-        ("summary", command.summary),
+        ("summary", summary),
         ("since", command.since),
         ("group", group),
         ("complexity", command.complexity),
     ];
-    for (name, text) in fields {
+    for (name, text) in fields.into_iter().chain(module.map(|name| ("module", name))) {
         reply.bulk(name.as_bytes());
         reply.bulk(text.as_bytes());
     }

@@ -26,10 +26,14 @@ pub struct Argument {
 pub enum Group {
     /// Bitmaps.
     Bitmap,
+    /// Bloom filters.
+    Bloom,
     /// Cluster management.
     Cluster,
     /// Connection management.
     Connection,
+    /// Cuckoo filters.
+    Cuckoo,
     /// Keys of any type.
     Generic,
     /// Geospatial indexes.
@@ -38,6 +42,8 @@ pub enum Group {
     Hash,
     /// HyperLogLog.
     Hyperloglog,
+    /// JSON documents.
+    Json,
     /// Lists.
     List,
     /// Pub/Sub.
@@ -61,17 +67,20 @@ pub enum Group {
 }
 
 impl Group {
-    /// The name in `COMMAND DOCS`.
+    /// The name in metrics and, unless the group belongs to a module, in `COMMAND DOCS`.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
             Self::Bitmap => "bitmap",
+            Self::Bloom => "bloom",
             Self::Cluster => "cluster",
             Self::Connection => "connection",
+            Self::Cuckoo => "cuckoo",
             Self::Generic => "generic",
             Self::Geo => "geo",
             Self::Hash => "hash",
             Self::Hyperloglog => "hyperloglog",
+            Self::Json => "json",
             Self::List => "list",
             Self::Pubsub => "pubsub",
             Self::Scripting => "scripting",

@@ -40,6 +40,20 @@ impl Effects {
     /// The commands that it runs have their own effects, or every cluster makes its changes by itself.
     pub(crate) const IMPLICIT: Self = Self::VALUE.lost(Repeat::Implicit).merge(Merge::Indirect);
     pub(crate) const SERVER_STATE: Self = Self::VALUE.change(Change::ServerState);
+    pub(crate) const BLOOM_RESERVE: Self = Self::verbatim(Region::BloomReserve).merge(Merge::Combines);
+    pub(crate) const BLOOM_ADD: Self = Self::new(Psync::Verbatim, Region::BloomAdd, Repeat::BloomItems)
+        .merge(Merge::Combines)
+        .change(Change::Accumulate);
+    pub(crate) const BLOOM_INSERT: Self = Self::BLOOM_ADD.region(Region::BloomInsert);
+    pub(crate) const BLOOM_LOAD: Self = Self::filter(Psync::Verbatim, FilterWrite::Load);
+    /// Redis may move other fingerprints to make room for an item.
+    pub(crate) const CUCKOO: Self = Self::new(Psync::WholeValue, Region::Command, Repeat::Verbatim);
+    pub(crate) const CUCKOO_LOAD: Self = Self::BLOOM_LOAD;
+    pub(crate) const CUCKOO_INSERT: Self =
+        Self::filter(Psync::WholeValue, FilterWrite::Insert { skips_known: false });
+    pub(crate) const CUCKOO_INSERT_NEW: Self =
+        Self::filter(Psync::WholeValue, FilterWrite::Insert { skips_known: true });
+    pub(crate) const CUCKOO_DELETE: Self = Self::filter(Psync::WholeValue, FilterWrite::Delete);
 
     pub(crate) const fn new(psync: Psync, region: Region, lost: Repeat) -> Self {
         let (split, change, ends, options) = (Split::Values, Change::Other, Ends::Back, Options::None);
@@ -70,6 +84,24 @@ impl Effects {
             .members(2, 1, 0)
     }
 
+    const fn filter(psync: Psync, write: FilterWrite) -> Self {
+        Self::new(psync, Region::Filter(write), Repeat::Filter(write))
+    }
+
+    pub(crate) const fn json(write: JsonWrite) -> Self {
+        use JsonWrite::*;
+        let effects = Self::new(Psync::Json(write), Region::Json(write), Repeat::Json(write));
+        match write {
+            Set => effects.merge(self::Merge::Overwrites).options(Options::From(4)),
+            SetMany => effects.merge(self::Merge::Overwrites).split(Split::Triples),
+            Merge | Delete => effects.merge(self::Merge::Overwrites),
+            Increment | AppendText | Append => {
+                effects.merge(self::Merge::Combines).change(Change::Accumulate)
+            }
+            Clear | Toggle | Multiply | Insert | Pop | Trim => effects,
+        }
+    }
+
     /// See [`Psync::Derived`].
     pub(crate) const fn derived(events: Events) -> Self {
         Self::VALUE.psync(Psync::Derived).events(events)
@@ -96,6 +128,32 @@ setters! {
     change: Change,
     ends: Ends,
     options: Options,
+}
+
+/// What a command does to the values that its JSON path matches.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum JsonWrite {
+    Set,
+    SetMany,
+    Merge,
+    Delete,
+    Clear,
+    Toggle,
+    Increment,
+    Multiply,
+    AppendText,
+    Append,
+    Insert,
+    Pop,
+    Trim,
+}
+
+/// A write that could cause false negatives, without an error, if it were repeated on another filter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FilterWrite {
+    Load,
+    Insert { skips_known: bool },
+    Delete,
 }
 
 /// How a write is sent to a Redis replica.
@@ -125,6 +183,8 @@ pub(crate) enum Psync {
     Silent,
     /// The new values are sent.
     WholeValue,
+    /// Sent verbatim unless Redis might execute it differently. Then its changes are sent.
+    Json(JsonWrite),
 }
 
 /// What becomes of a write if another active-active region has concurrently written the same key or member (R207).
@@ -208,6 +268,18 @@ pub(crate) enum Region {
     Counter,
     Expiry,
     Delete,
+    /// It changes a document at the paths that it resolves.
+    Json(JsonWrite),
+    /// It creates an empty Bloom filter.
+    BloomReserve,
+    /// It adds the items after its key to a Bloom filter.
+    BloomAdd,
+    /// The same for the items after its options.
+    BloomInsert,
+    /// The other regions execute it too. Its key has a home, and its effect depends only on the value and the arguments.
+    Command,
+    /// The same, with what the lost-writes file must know of the old filter.
+    Filter(FilterWrite),
     /// A stream or a queue that is changed in place is compared with its old state. Any other value is sent whole.
     Other,
 }
@@ -231,6 +303,12 @@ pub(crate) enum Repeat {
     Expiry,
     /// By the change of a stream.
     Stream,
+    /// By the same command, if the target has not changed what it overwrites.
+    Json(JsonWrite),
+    /// By adding each item that the filter has accepted.
+    BloomItems,
+    /// By the same command, unless that could cause false negatives.
+    Filter(FilterWrite),
     /// By the new value.
     Value,
 }
@@ -246,6 +324,8 @@ pub(crate) enum Split {
     Keys,
     /// The same, with a value after each key.
     Pairs,
+    /// The same, with two arguments after each key.
+    Triples,
     /// The same, with one ID per key after all keys.
     Streams,
     /// The command with the one key that has changed.
@@ -334,6 +414,8 @@ pub(crate) enum Change {
     AddSaga,
     /// It acknowledges claimed jobs.
     FinishJobs,
+    /// It cancels or retries jobs.
+    ManageJobs,
     /// It deletes the keys of its database.
     FlushDb,
     /// It deletes the keys of all databases.

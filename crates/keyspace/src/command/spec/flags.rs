@@ -99,6 +99,12 @@ bitflags! {
         const LOCK = 1 << 21;
         /// `@queue`
         const QUEUE = 1 << 22;
+        /// `@json`
+        const JSON = 1 << 23;
+        /// `@bloom`
+        const BLOOM = 1 << 24;
+        /// `@cuckoo`
+        const CUCKOO = 1 << 25;
     }
 
     /// How a command accesses a key, named as in `COMMAND INFO`.

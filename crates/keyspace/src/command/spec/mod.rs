@@ -10,12 +10,18 @@ pub(super) mod variable_flags;
 
 use quorate_data::error::CommandError;
 use quorate_data::level::{Behaviour, NEWEST, behaviour};
+use quorate_data::types::json::is_simple_path;
+use quorate_inject::{Bug, is_injected};
 
 pub use self::effects::Merge;
 pub(crate) use self::effects::*;
 pub use self::{docs::*, flags::*, keys::*, props::*};
 use super::invoke::context::{ReadCtx, WriteCtx};
 use super::reply::Reply;
+
+/// Below its own cluster version, a command of up to this one cannot run but is partly visible: it has an arity and keys. Released binaries
+/// behave that way.
+pub const ALWAYS_KNOWN_LEVEL: u16 = 7;
 
 /// The handler of a read-only command.
 pub type ReadFn = fn(&ReadCtx<'_>, &mut Reply<'_>) -> Result<(), CommandError>;
@@ -79,6 +85,8 @@ pub struct Command {
     pub complexity: &'static str,
     /// A one-line description, for `COMMAND DOCS`.
     pub summary: &'static str,
+    /// The description before [`Behaviour::has_module_types`], if it differs.
+    pub old_summary: Option<&'static str>,
     /// The documentation group.
     pub group: Group,
     /// Hints for clients, mainly cluster clients.
@@ -123,6 +131,26 @@ impl Command {
     #[must_use]
     pub fn has(&self, props: Props) -> bool {
         self.props.intersects(props)
+    }
+
+    /// Whether its name means anything at a cluster version. Otherwise older members lack it, so apply must not use its record at all.
+    #[inline]
+    #[must_use]
+    pub fn is_known_at(&self, level: &Behaviour) -> bool {
+        self.level <= ALWAYS_KNOWN_LEVEL || self.level <= level.level || is_injected(Bug::LaterCommandVisible)
+    }
+
+    /// Whether it has a JSONPath that may visit a whole document. Any argument of a read, after its keys, is taken for a path.
+    #[must_use]
+    pub fn searches_document(&self, args: &[&[u8]]) -> bool {
+        if self.group != Group::Json {
+            return false;
+        }
+        let keys = self.key_positions(args).unwrap_or_default();
+        match self.is_write() {
+            true => keys.iter().filter_map(|at| args.get(at + 1)).any(|path| !is_simple_path(path)),
+            false => keys.last().is_some_and(|at| args[at + 1..].iter().any(|path| !is_simple_path(path))),
+        }
     }
 
     /// Whether it deletes all keys of a database.

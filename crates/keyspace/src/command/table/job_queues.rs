@@ -145,7 +145,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Stores the progress of a claimed job.")
         .arguments(&[key("key", 0), arg("token", "integer"), arg("progress", "string")])
         .note(OWN_QUEUES),
-    write(QUEUE, "qjob", -4, flags!(WRITE), Effects::VALUE, job_queues::qjob)
+    write(QUEUE, "qjob", -4, flags!(WRITE), Effects::VALUE.change(Change::ManageJobs), job_queues::qjob)
         .level(6)
         .keys(&[range(2, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(NEEDS_OWNER STARTS_JOBS))

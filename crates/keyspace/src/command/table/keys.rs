@@ -282,8 +282,8 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Makes a key of a value in Redis's serialization.")
         .arguments(RESTORE_ARGUMENTS)
         .note(
-            "Each node records IDLETIME and FREQ by its own clock. Module values and zipmaps (before Redis \
-             2.6) are rejected.",
+            "Each node records IDLETIME and FREQ by its own clock. Zipmaps (before Redis 2.6) are rejected, as are \
+             module values other than JSON documents, Bloom filters and cuckoo filters.",
         ),
     write(SERVER, "restore-asking", -4, flags!(WRITE DENYOOM ASKING), RESTORE, dump::restore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])

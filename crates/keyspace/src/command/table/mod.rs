@@ -5,14 +5,17 @@
 
 mod acl;
 mod bitmaps;
+mod bloom;
 mod cluster;
 mod connection;
+mod cuckoo;
 mod debug;
 mod geo;
 mod hashes;
 mod hyperloglog;
 mod internal;
 mod job_queues;
+mod json;
 mod keys;
 mod lists;
 mod member_ttl;
@@ -51,6 +54,27 @@ pub fn session_only() -> impl Iterator<Item = &'static Command> {
     sentinel::COMMANDS.iter().chain(replication::COMMANDS)
 }
 
+/// The size of a hash table that all commands and subcommands for clients fill at most half. As a constant power of two, it costs a lookup
+/// no division and no bounds check.
+pub const HASH_BUCKETS: usize = {
+    let (mut records, mut group) = (count(sentinel::COMMANDS) + count(replication::COMMANDS), 0);
+    while group < GROUPS.len() {
+        records += count(GROUPS[group]);
+        group += 1;
+    }
+    (2 * records).next_power_of_two()
+};
+
+/// The number of these commands and their subcommands.
+const fn count(mut commands: &[Command]) -> usize {
+    let mut records = 0;
+    while let [first, rest @ ..] = commands {
+        records += 1 + first.subcommands.len();
+        commands = rest;
+    }
+    records
+}
+
 static GROUPS: &[&[Command]] = &[
     strings::COMMANDS,
     bitmaps::COMMANDS,
@@ -77,6 +101,9 @@ static GROUPS: &[&[Command]] = &[
     member_ttl::OF_SETS,
     member_ttl::OF_SORTED_SETS,
     member_ttl::WITH_VALUES,
+    json::COMMANDS,
+    bloom::COMMANDS,
+    cuckoo::COMMANDS,
 ];
 
 macro_rules! flags {

@@ -55,7 +55,8 @@ pub(super) static COMMANDS: &[Command] = &[
     container(SERVER, "module", flags!(), MODULE_SUBCOMMANDS)
         .since("4.0.0")
         .complexity("Depends on subcommand.")
-        .summary("Container for commands about modules, which there are none of."),
+        .summary("Container for commands about modules.")
+        .old_summary("Container for commands about modules, which there are none of."),
     session(SERVER, "monitor", 1, flags!(ADMIN NOSCRIPT LOADING STALE))
         .props(props!(PINS))
         .summary("Shows all commands that the node is given.")
@@ -234,7 +235,9 @@ static MODULE_SUBCOMMANDS: &[Command] = &[
     session(SERVER, "module|help", 2, flags!(LOADING STALE)).since("5.0.0").summary("Lists the subcommands."),
     session(SERVER, "module|list", 2, flags!(ADMIN NOSCRIPT))
         .since("4.0.0")
-        .summary("Lists the modules: none.")
+        .summary("Lists the modules whose commands are built in.")
+        .old_summary("Lists the modules: none.")
+        .note("`ReJSON` and `bf`, from cluster version 8 on.")
         .tips(&["nondeterministic_output_order"]),
 ];
 

@@ -54,16 +54,22 @@ pub(crate) fn setbit(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             let mask = 0x80 >> (offset % 8);
             bytes[len - 1] = bytes[len - 1] & !mask | if bit { mask } else { 0 };
         };
-        change(ctx, key, len, put)?;
+        change(ctx, key, len, std::iter::once(len - 1..len), put)?;
         ctx.notify(NotifyFlags::STRING, "setbit", key);
     }
     reply.int(i64::from(old_bit));
     Ok(())
 }
 
-/// Pads a string with zeros to at least `len` bytes, then changes it. Creates the key if it is missing.
-fn change(ctx: &mut WriteCtx<'_>, key: &[u8], len: usize, change: impl FnOnce(&mut [u8])) -> Outcome {
-    if let Some(string) = ctx.modify_string(key)? {
+/// Pads a string with zeros to at least `len` bytes, then changes it within `ranges`. Creates the key if it is missing.
+fn change(
+    ctx: &mut WriteCtx<'_>,
+    key: &[u8],
+    len: usize,
+    ranges: impl Iterator<Item = std::ops::Range<usize>>,
+    change: impl FnOnce(&mut [u8]),
+) -> Outcome {
+    if let Some(string) = ctx.edit_string(key, ranges)? {
         change(string.bytes_mut(len));
     } else {
         let mut bytes = vec![0; len];

@@ -2,9 +2,13 @@
 
 pub(crate) mod bitmaps;
 pub(crate) mod blocking;
+pub(crate) mod bloom;
+pub(crate) mod cuckoo;
+pub(crate) mod filters;
 pub(crate) mod geo;
 pub(crate) mod hashes;
 pub(crate) mod hyperloglog;
+pub(crate) mod json;
 pub(crate) mod lists;
 pub(crate) mod member_ttl;
 pub(crate) mod random_members;

@@ -488,7 +488,7 @@ pub(crate) fn append(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         return Ok(());
     };
     check_length(len, suffix.len())?;
-    if let Some(string) = ctx.modify_string(key)? {
+    if let Some(string) = ctx.edit_string(key, std::iter::empty())? {
         string.append(suffix);
     }
     ctx.notify(NotifyFlags::STRING, "append", key);
@@ -507,7 +507,7 @@ pub(crate) fn setrange(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
         return Ok(());
     }
     check_length(offset, part.len())?;
-    if let Some(string) = ctx.modify_string(key)? {
+    if let Some(string) = ctx.edit_string(key, std::iter::once(offset..offset + part.len()))? {
         string.set_range(offset, part);
     } else {
         let mut string = Str::text(b"");

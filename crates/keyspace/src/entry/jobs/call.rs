@@ -162,7 +162,9 @@ impl Keyspace {
         // Only an error matters, and that is written whole.
         let reply = Reply::new(&mut out, Protocol::Resp2).bounded(self.level()).limited(1 << 20);
         call.meter.record_command(call.db, unwrap_once(call.args));
-        self.execute(call.db, call.args, call.seed, &mut reply.metered(Some(&call.meter)));
+        let mut reply = reply.metered(Some(&call.meter));
+        self.execute(call.db, call.args, call.seed, &mut reply);
+        call.meter.counted_steps.set(reply.script_steps());
         if !self.has_rerouted() {
             call.meter.report(self);
         }

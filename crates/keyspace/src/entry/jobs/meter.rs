@@ -24,6 +24,8 @@ const TEXT_BYTES_MAX: usize = 1024;
 pub(super) struct JobMeter {
     /// By database and key: how many heavy commands have named it. `None` stands for all keys.
     uses: RefCell<BTreeMap<Scope, u64>>,
+    /// The work that the command of the job has counted itself.
+    pub(super) counted_steps: Cell<u64>,
     was_denied: Cell<bool>,
     classifies_all_jobs: bool,
     user: Name,
@@ -67,7 +69,7 @@ impl JobMeter {
             };
             steps.saturating_mul(*uses)
         };
-        self.uses.borrow().iter().map(steps).fold(0, u64::saturating_add)
+        self.uses.borrow().iter().map(steps).fold(self.counted_steps.get(), u64::saturating_add)
     }
 }
 

@@ -3,6 +3,7 @@
 //! The target has received other writes meanwhile, so a command changes as little as possible. The effects of one millisecond form one
 //! write, which therefore has whole transactions. A ONCE request is a write of its own, which the target skips if it has executed a retry.
 
+mod checks;
 mod expiries;
 mod queues;
 mod scripts;
@@ -23,11 +24,12 @@ use crate::state::regions::effect::{Effect, Op, dump, encode, number};
 use crate::state::regions::marks::Place;
 use crate::state::regions::note::{NOTE_DB, Note};
 use crate::state::regions::run::only_removes;
+use checks::checked_lines;
 use expiries::{Expiries, Lifetime};
 use queues::VoidQueues;
 use scripts::{
     ADD_ENTRY, EXPIRE, EXPIRE_MEMBER, INCREMENT_MEMBER, Line, REMOVE, REPLACE_ELEMENT, RESTORE_IF_EXPIRED,
-    SET_MEMBER, WRITE, Write, fits_script, script, unless_retried,
+    SET_MEMBER, WRITE, WRITE_CHECKED, Write, as_one_script, fits_script, script,
 };
 
 /// An expiry time that has passed.
@@ -113,6 +115,8 @@ impl VoidWrites {
         let Some(body) = self.buffers.complete(changeset) else { return Vec::new() };
         let (mut writes, mut last_ms, origin) = (Vec::<Write>::new(), 0, Arc::default());
         let mut in_request = false;
+        // For each effect: the number of writes so far, and its position in the last one.
+        let mut starts = Vec::new();
         let (config, effects) = parse_body(&body);
         self.has_config |= !config.is_empty() && changeset.header.closed_ms >= since_ms;
         for (db, key, time_ms, bytes) in effects {
@@ -130,10 +134,9 @@ impl VoidWrites {
                 } else {
                     self.lines(keyspace, db, key, &effect)
                 };
-                writes
-                    .last_mut()
-                    .expect("no effect has the time 0")
-                    .extend(lines.into_iter().map(|line| (db, line)));
+                let (count, write) = (writes.len(), writes.last_mut().expect("no effect has the time 0"));
+                starts.push((count, write.len()));
+                write.extend(lines.into_iter().map(|line| (db, line)));
                 continue;
             }
             match from_bytes(bytes) {
@@ -149,6 +152,15 @@ impl VoidWrites {
                         None => writes.push(vec![(db, line)]),
                     }
                 }
+                Ok(Note::Transaction(effects)) => {
+                    let own = &starts[starts.len().saturating_sub(effects)..];
+                    let start = own.iter().find(|(count, _)| *count == writes.len()).map(|(_, at)| *at);
+                    if let Some((start, write)) = start.zip(writes.last_mut()) {
+                        let lines = write.split_off(start.min(write.len()));
+                        write.extend(as_one_script(None, lines));
+                    }
+                    starts.clear();
+                }
                 Ok(Note::Request) => {
                     writes.push(Vec::new());
                     (in_request, last_ms) = (true, 0);
@@ -157,10 +169,7 @@ impl VoidWrites {
                     if std::mem::take(&mut in_request) =>
                 {
                     let write = writes.last_mut().expect("the request has begun");
-                    let guarded = unless_retried(token, &request, write);
-                    if !write.is_empty() && fits_script(&guarded) {
-                        *write = vec![(write[0].0, guarded)];
-                    }
+                    *write = as_one_script(Some((token, &request)), std::mem::take(write));
                     writes.push(Vec::new());
                     last_ms = 0;
                 }
@@ -223,6 +232,18 @@ impl VoidWrites {
                 let before = std::mem::replace(&mut self.keys.entry(at).or_default().written, new);
                 let before = before.filter(|(ms, _)| !is_past(*ms, effect.time_ms));
                 return vec![guarded_whole(effect, &line, expiry_ms, before).unwrap_or(line)];
+            }
+            _ if op.has_path() || matches!(op, Op::BloomAdd | Op::Command) => {
+                let (checks, lines) = checked_lines(effect, effect.command_line(key, rules));
+                let head = [
+                    &part_args(self.old_expiry(keyspace, db, key), lifetime)[..],
+                    &[text(checks.len() as u64)],
+                    &checks,
+                ]
+                .concat();
+                let guarded =
+                    |line| with_command(WRITE_CHECKED, &head, &line).filter(fits_script).unwrap_or(line);
+                return lines.into_iter().map(guarded).collect();
             }
             _ => {
                 let (old_ms, lines) =

@@ -44,7 +44,7 @@ impl VoidQueues {
         self.changed.insert(at, (Before::Missing, changed));
     }
 
-    /// Takes the arguments of an effect on a queue: its delta and, from cluster version 8 on, the reverse one.
+    /// Takes the arguments of an effect on a queue: its delta and, from cluster version 8 on, the reverse one. A third marks QJOB.
     pub(super) fn change(&mut self, at: DbKey, deltas: &[&[u8]]) -> Option<()> {
         let first_job = Queue::first_added_in(deltas.first()?).ok()?;
         let undo = deltas.get(1).and_then(|reverse| QueueUndo::new(reverse).ok());
@@ -66,6 +66,12 @@ impl VoidQueues {
             })
         };
         for (number, is_added) in undo.jobs() {
+            if deltas.len() > 2
+                && redo.job(number).is_none()
+                && undo.job(number).is_some_and(|job| !job.is_done())
+            {
+                changed.cancelled.insert(number);
+            }
             if self.in_inherited_job {
                 changed.derived_jobs.extend(is_added.then_some(number));
             } else if undo.job(number).zip(redo.job(number)).is_some_and(|(old, new)| old.task != new.task) {

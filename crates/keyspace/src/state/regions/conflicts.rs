@@ -47,7 +47,7 @@ pub enum LostValue {
     /// Nothing was overwritten, or the collection is too large to keep.
     #[default]
     None,
-    /// A string, the value of a field, or a score.
+    /// A string, the value of a field, a score, or JSON text.
     Text(Vec<u8>),
     /// The DUMP payload of a collection.
     Dump(Vec<u8>),

@@ -9,6 +9,7 @@ use quorate_data::encodings::EncodingRules;
 use quorate_data::number::{I64_TEXT_BYTES_MAX, parse_i64};
 use quorate_data::rdb::{self, Version};
 use quorate_data::small_bytes::SmallBytes;
+use quorate_data::types::json::path_text;
 use quorate_data::types::stream::StreamId;
 use quorate_data::value::Value;
 use quorate_data::varint::{put_bytes, put_varint, take_bytes, take_varint};
@@ -17,6 +18,8 @@ use serde::{Deserialize, Serialize};
 use smallvec::SmallVec;
 
 use super::changeset::{Vector, number_in};
+use super::documents::names_of;
+use super::filters::command_args;
 use super::table::RegionId;
 use crate::state::contents::take_whole;
 use crate::state::events::NotifyFlags;
@@ -102,6 +105,21 @@ ops! {
     LRem "lrem" LIST,
     /// LSET: the index, the new element, the old one, and the length.
     LReplace "lset" LIST,
+    /// The next six have a path and JSON texts. The first three may have more arguments for the lost-writes file: a check after NX or a
+    /// change by position, or else the SHA-1 of the replaced value, which is empty for a scalar.
+    JsonSet "json.set" MODULE,
+    JsonDel "json.del" MODULE,
+    /// Replaces anything but an object by an empty one.
+    JsonObject "json.merge" MODULE,
+    JsonIncrBy "json.numincrby" MODULE,
+    JsonAppendText "json.strappend" MODULE,
+    JsonAppend "json.arrappend" MODULE,
+    /// Capacity, error rate and expansion.
+    BloomReserve "bf.reserve" MODULE,
+    /// The same, and items.
+    BloomAdd "bf.insert" MODULE,
+    /// For a homed key: checks or other facts for the lost-writes file, encoded like a path, and a command without its key.
+    Command "" MODULE,
 }
 
 /// The write depends on what it has read, so it conflicts with a concurrent write even if their effects are equal (R207).
@@ -118,7 +136,18 @@ impl Op {
 
     /// Whether a client has deleted a key or a member with it.
     pub(crate) fn is_deletion(self) -> bool {
-        matches!(self, Self::Del | Self::HDel | Self::SRem | Self::ZRem)
+        matches!(self, Self::Del | Self::HDel | Self::SRem | Self::ZRem | Self::JsonDel)
+    }
+
+    /// Whether its first argument is a path in a JSON document.
+    pub(crate) fn has_path(self) -> bool {
+        use Op::*;
+        matches!(self, JsonSet | JsonDel | JsonObject | JsonIncrBy | JsonAppendText | JsonAppend)
+    }
+
+    /// The name of its command, in lower case.
+    pub(crate) fn name(self) -> &'static str {
+        OPS[self as usize].1
     }
 }
 
@@ -179,8 +208,14 @@ impl Effect {
 
     /// Whether it competes with an earlier effect on the same place: it had not seen that, and does not merely repeat it.
     pub(crate) fn contests(&self, earlier: &Self) -> bool {
-        let is_equal = || {
-            self.op() == earlier.op() && self.bytes.as_bytes().get(1..) == earlier.bytes.as_bytes().get(1..)
+        let is_equal = || match self.op() {
+            op if op != earlier.op() => false,
+            // The further arguments describe what each has replaced.
+            Op::JsonSet | Op::JsonObject => {
+                let ((own_ms, own), (other_ms, other)) = (self.parse(), earlier.parse());
+                own_ms == other_ms && own.get(..2) == other.get(..2)
+            }
+            _ => self.bytes.as_bytes().get(1..) == earlier.bytes.as_bytes().get(1..),
         };
         !self.saw(earlier) && (self.is_conditional() || !is_equal())
     }
@@ -239,6 +274,7 @@ impl Effect {
         };
         match *self.row() {
             (Op::Invalid | Op::XProducer | Op::XGroups | Op::Queue | Op::MemberTtl, ..) => None,
+            (Op::BloomReserve | Op::BloomAdd | Op::Command, ..) => None,
             (Op::Put, ..) if is_string() => Some((NotifyFlags::STRING, "set")),
             (Op::Ttl, _, class) if self.parse().0 == 0 => Some((class, "persist")),
             (Op::ZIncrBy, _, class) => Some((class, "zincr")),
@@ -302,6 +338,15 @@ impl Effect {
             (Op::XDel | Op::XTrim, ids) => {
                 line("xdel", &[]).into_iter().chain(ids.iter().map(id_text)).collect()
             }
+            (Op::JsonDel, [path, ..]) => line(name, &[&path_text(&names_of(path))]),
+            (Op::JsonSet | Op::JsonObject, [path, value, ..]) => {
+                line(name, &[&path_text(&names_of(path)), value])
+            }
+            (_, [path, rest @ ..]) if op.has_path() => {
+                line(name, &[&[&path_text(&names_of(path))[..]], rest].concat())
+            }
+            (Op::BloomReserve | Op::BloomAdd, args) => line(name, &command_args(op, args)),
+            (Op::Command, [_, name, rest @ ..]) => line(&String::from_utf8_lossy(name), rest),
             (_, args) => line(name, args),
         }
     }

@@ -2,15 +2,17 @@
 
 use quorate_data::encodings::EncodingRules;
 use quorate_data::number::{I64_TEXT_BYTES_MAX, format_f64};
+use quorate_data::types::json::Document;
 use quorate_data::value::{Parts, Value};
 use quorate_inject::{Bug, is_injected};
 use smallvec::SmallVec;
 
 use super::Target;
 use super::conflicts::{Conflict, Conflicts, LostValue, Reason};
+use super::documents::{ancestors, names_of};
 use super::effect::{Effect, Op, dump, number};
 use super::history::{Fold, KeyHistory};
-use super::marks::{Mark, Marks, Place, until};
+use super::marks::{Mark, Marks, MemberMarks, Place, until};
 use super::run::{Stored, expire, fits, has_member, only_removes, removes_elements, run};
 use crate::state::key::Key;
 
@@ -69,7 +71,7 @@ impl Judge<'_> {
                 effect.op() != Op::MemberTtl && marks.of_member(member).into_iter().all(keeps_value)
             }
             Place::Bits(_) => true,
-            Place::Value | Place::Ttl => false,
+            Place::Value | Place::Ttl | Place::Path(_) => false,
         };
         for mark in marks.of_value().filter(|mark| !effect.saw(&mark.last) && is_part()) {
             let is_equal = |lost: &LostValue| match (lost, &effect.parse().1[..]) {
@@ -88,6 +90,35 @@ impl Judge<'_> {
                 self.list(Reason::Overwritten, Some(mark), lost);
             }
         }
+    }
+
+    /// Lists the writes at, below and above the path that the effect has replaced. Returns the marks that the caller must free.
+    fn overwritten_at(
+        &mut self,
+        marks: &mut Marks,
+        path: &[u8],
+        [old, new]: [Option<&Value>; 2],
+    ) -> Option<Box<MemberMarks>> {
+        let (effect, before) = (self.effect, value_at(old, path));
+        let is_lost = || match before {
+            Some(_) => effect.is_conditional() || before != value_at(new, path),
+            // It brings back a member that the other write has removed.
+            None => {
+                (effect.is_conditional() || effect.op() == Op::JsonSet && effect.parse().1.len() > 2)
+                    && !only_removes(effect.op())
+            }
+        };
+        for mark in writers_above(marks, path).into_iter().filter(|mark| !effect.saw(&mark.last) && is_lost())
+        {
+            self.list(Reason::Overwritten, Some(mark), before.as_ref().map_or(LostValue::None, lost_text));
+        }
+        marks.replace(effect, &Place::Path(path), |mark| {
+            match Place::of(mark.last.op(), &mark.last.parse().1) {
+                Place::Path(own) if own != path && is_injected(Bug::NestedJsonWriteUnlisted) => {}
+                Place::Path(own) if mark.is_deletion() && value_at(new, own).is_none() => {}
+                _ => self.overwritten(mark, old),
+            }
+        })
     }
 
     /// Lists the writes that the effect makes expire earlier.
@@ -122,7 +153,8 @@ impl KeyHistory {
     ) -> bool {
         let (op, marks) = (effect.op(), self.marks.as_deref());
         let sets_ttl = matches!(op, Op::Ttl | Op::MemberTtl);
-        if !sets_ttl && (!has_expired || op.is_whole() || only_removes(op)) {
+        let is_whole = op.is_whole() || matches!((op, place), (Op::JsonSet, Place::Path([])));
+        if !sets_ttl && (!has_expired || is_whole || only_removes(op)) {
             return false;
         }
         let of_member = match (place, &self.base) {
@@ -169,7 +201,9 @@ impl KeyHistory {
             follows_merge_rules: marks_deletions,
         };
         let created_in = match place {
-            Place::Member(member) if marks_deletions => self.created_in(&effect, member, rules),
+            Place::Member(member) | Place::Path(member) if marks_deletions => {
+                self.created_in(&effect, member, rules)
+            }
             _ => 0,
         };
         let is_transient = |marks: &Marks| {
@@ -183,7 +217,7 @@ impl KeyHistory {
         let mut dropped = None;
         match (&self.base, &mut self.marks) {
             (Some(Stored { value, .. }), Some(marks)) if fits(op, value) => {
-                if replaces(op) {
+                if replaces(op) && !op.has_path() {
                     if marks_deletions {
                         judge.overwritten_in_part(marks, &place, value);
                     }
@@ -199,8 +233,19 @@ impl KeyHistory {
             _ => {}
         }
         let existed = self.base.is_some();
-        let old = self.base.take_if(|_| op.is_whole());
+        // Whether a write at a path succeeds is known only afterwards.
+        let replaces_path = op.has_path() && replaces(op);
+        let old = if replaces_path { self.base.clone() } else { self.base.take_if(|_| op.is_whole()) };
         let is_done = run(&mut self.base, &effect, rules) || existed && op == Op::Del;
+        if let (Place::Path(path), true) = (&place, replaces_path && is_done) {
+            let values = [&old, &self.base].map(|stored| stored.as_ref().map(|stored| &stored.value));
+            if op == Op::JsonObject && was_object(values, path) {
+                return;
+            }
+            if let Some(marks) = &mut self.marks {
+                dropped = judge.overwritten_at(marks, path, values);
+            }
+        }
         let written = self.base.as_ref().filter(|_| is_done && !only_removes(op));
         let is_cut_short = |base: &Stored| {
             let member_ms = |member| until(base.value.expiry_of(member).unwrap_or(0));
@@ -233,7 +278,34 @@ fn replaces(op: Op) -> bool {
     use Op::*;
     op.is_whole()
         || op.is_deletion()
-        || matches!(op, Ttl | SetRange | SetBits | HSet | SAdd | ZAdd | MemberTtl)
+        || matches!(op, Ttl | SetRange | SetBits | HSet | SAdd | ZAdd | MemberTtl | JsonSet | JsonObject)
+}
+
+fn value_at(value: Option<&Value>, path: &[u8]) -> Option<Document> {
+    value?.as_json().ok()?.get(&names_of(path))
+}
+
+/// Whether [`Op::JsonObject`] has changed nothing between two values.
+fn was_object(values: [Option<&Value>; 2], path: &[u8]) -> bool {
+    let [was_empty, is_empty] = values.map(|value| value_at(value, path) == Some(Document::empty_object()));
+    was_empty || !is_empty
+}
+
+/// The marks of the write that has set a path as a part of an ancestor, unless the path was replaced since.
+fn writers_above<'a>(marks: &'a Marks, path: &[u8]) -> SmallVec<[&'a Mark; 2]> {
+    if path.is_empty()
+        || marks.of_member(path).iter().any(|mark| mark.created_in != 0 || replaces(mark.last.op()))
+    {
+        return SmallVec::new();
+    }
+    match ancestors(path).iter().rev().map(|ancestor| marks.of_member(ancestor)).find(|own| !own.is_empty()) {
+        Some(nearest) => nearest.into_iter().filter(|mark| mark.last.op() == Op::JsonSet).collect(),
+        None => marks.of_value().collect(),
+    }
+}
+
+fn lost_text(value: &Document) -> LostValue {
+    if value.byte_len() <= LOST_COLLECTION_MAX.1 { LostValue::Text(value.to_text()) } else { LostValue::None }
 }
 
 /// What a value holds at the place of an effect. `None` if that member has expired.
@@ -246,6 +318,7 @@ fn lost_value(effect: &Effect, value: &Value, rules: &EncodingRules) -> Option<L
         (Place::Member(member), _) => {
             value.has_member(rules, member).then(|| LostValue::Text(member.to_vec()))?
         }
+        (Place::Path(path), _) => lost_text(&value_at(Some(value), path)?),
         (Place::Ttl | Place::Bits(_), _) => LostValue::None,
         (Place::Value, value) => match value.parts() {
             Parts::String(string) => LostValue::Text(string.bytes(&mut [0; I64_TEXT_BYTES_MAX]).to_vec()),

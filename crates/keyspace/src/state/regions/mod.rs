@@ -4,7 +4,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `table` | the member regions, and which of them write each prefix |
-//! | `effect`, `run`, `lists` | the change of one key; its result on a value |
+//! | `effect`, `run`, `lists`, `documents`, `filters` | the change of one key; its result on a value |
 //! | `note` | messages, ONCE results and captures in a changeset |
 //! | `changeset` | the effects that a region has closed together |
 //! | `progress` | which changesets are applied, and what follows from that |
@@ -20,7 +20,9 @@
 pub(crate) mod bases;
 pub(crate) mod changeset;
 pub(crate) mod conflicts;
+pub(crate) mod documents;
 pub(crate) mod effect;
+pub(crate) mod filters;
 pub(crate) mod history;
 mod judge;
 pub(crate) mod lists;

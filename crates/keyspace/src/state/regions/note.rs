@@ -33,6 +33,8 @@ pub(crate) enum Note {
     Job(Option<(usize, Vec<u8>, u64)>),
     /// A command with its database, which the lost-writes file has in place of its effects.
     Command(usize, Vec<Vec<u8>>),
+    /// This many effects before it are those of one command, script or transaction that has written a JSON document.
+    Transaction(usize),
 }
 
 /// A ONCE request and its result.

@@ -51,6 +51,8 @@ pub(crate) struct Recorder {
     pub(crate) installed: Vec<(u64, usize, Key)>,
     /// What is known of the running command, script or transaction.
     pub(crate) element: Element,
+    /// The number of its effects so far, and whether it has written a JSON document.
+    pub(crate) transaction: (usize, bool),
     pub(crate) scratch: Vec<u8>,
 }
 

@@ -4,6 +4,7 @@ use quorate_data::encodings::EncodingRules;
 use quorate_data::number::{I64_TEXT_BYTES_MAX, increment_by_float, parse_f64, parse_i64};
 use quorate_data::types::hash::Hash;
 use quorate_data::types::hyperloglog::{self, RegisterUpdate};
+use quorate_data::types::json::Document;
 use quorate_data::types::list::List;
 use quorate_data::types::set::Set;
 use quorate_data::types::sorted_set::SortedSet;
@@ -13,9 +14,9 @@ use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
 use super::effect::{Effect, Op, number, stream_id};
-use super::lists;
+use super::{documents, filters, lists};
 use crate::state::contents::take_whole;
-use crate::state::keyspace::is_past;
+use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::table::Record;
 
 /// A value with its expiry time, or 0.
@@ -60,6 +61,11 @@ pub(crate) fn fits(op: Op, value: &Value) -> bool {
         | TrimBack | Cap | LRem | LReplace => matches!(value, Value::List(_)),
         XAdd | XDel | XTrim | XSetId | XProducer | XGroups => matches!(value, Value::Stream(_)),
         Queue => matches!(value, Value::Queue(_)),
+        JsonSet | JsonDel | JsonObject | JsonIncrBy | JsonAppendText | JsonAppend => {
+            matches!(value, Value::Json(_))
+        }
+        BloomReserve | BloomAdd => matches!(value, Value::Bloom(_)),
+        Command => value.module().is_some(),
     }
 }
 
@@ -97,6 +103,8 @@ fn initial(op: Op, args: &[&[u8]], rules: &EncodingRules) -> Option<Value> {
         ZAdd | ZMax | ZMin | ZIncrBy => SortedSet::for_members(rules, 1, first.len()).into(),
         LPush | RPush => List::new().into(),
         XAdd | XSetId => Stream::new().into(),
+        JsonSet | JsonObject if first.is_empty() => Value::Json(Document::empty_object()),
+        BloomReserve | BloomAdd => Value::Bloom(Box::new(filters::create(args)?)),
         _ => return None,
     })
 }
@@ -114,6 +122,12 @@ pub(crate) fn run(key: &mut Option<Stored>, effect: &Effect, rules: &EncodingRul
         (Op::Ttl, Some(stored)) => {
             stored.expiry_ms = expiry_ms;
             return true;
+        }
+        (Op::Command, key) => {
+            let (mut value, old_ms) = key.take().map(|stored| (stored.value, stored.expiry_ms)).unzip();
+            let is_done = Keyspace::write_isolated(&mut value, args.get(1..).unwrap_or_default());
+            *key = value.map(|value| Stored { value, expiry_ms: old_ms.unwrap_or(expiry_ms) });
+            return is_done;
         }
         (_, stored)
             if op.is_deletion() && effect.is_conditional() && !has_member(stored.as_ref(), &args, rules) =>
@@ -137,6 +151,8 @@ pub(crate) fn run(key: &mut Option<Stored>, effect: &Effect, rules: &EncodingRul
         Value::List(list) => lists::run(op, &args, list, rules),
         Value::Stream(stream) => on_stream(op, &args, stream, effect.time_ms, rules),
         Value::Queue(queue) => args.first().and_then(|delta| queue.apply_delta(delta).ok()),
+        Value::Json(document) => documents::run(op, &args, document),
+        Value::Bloom(filter) => filters::run(op, &args, filter),
         value => on_member(op, &args, value, rules),
     };
     if stored.value.is_empty() || done.is_none() && !existed {
@@ -145,9 +161,12 @@ pub(crate) fn run(key: &mut Option<Stored>, effect: &Effect, rules: &EncodingRul
     done.is_some()
 }
 
-/// Whether a value has the member that an effect names.
+/// Whether a value has the member or the path that an effect names.
 pub(crate) fn has_member(stored: Option<&Stored>, args: &[&[u8]], rules: &EncodingRules) -> bool {
-    stored.zip(args.first()).is_some_and(|(stored, member)| stored.value.has_member(rules, member))
+    stored.zip(args.first()).is_some_and(|(stored, member)| match &stored.value {
+        Value::Json(document) => document.get(&documents::names_of(member)).is_some(),
+        value => value.has_member(rules, member),
+    })
 }
 
 fn on_string(op: Op, args: &[&[u8]], string: &mut Str, rules: &EncodingRules) -> Option<()> {

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_data::types::json::is_simple_path;
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 use quorate_memory::{Reclaimer, difference, size};
@@ -76,6 +77,16 @@ fn extent(value: Option<&Value>) -> (usize, usize) {
         None => (0, 0),
         Some(value @ Value::Queue(queue)) => (estimate(value), queue.len()),
         Some(value) => (estimate(value), value.member_count()),
+    }
+}
+
+/// The bytes of a document that a command may have copied without changing its size.
+fn rewritten_bytes(value: &Value, args: &[&[u8]]) -> usize {
+    // A JSON write has its path after the key, and JSON.MSET repeats key, path and value.
+    let has_wide_path = || !args.iter().skip(2).step_by(3).all(|path| is_simple_path(path));
+    match value {
+        Value::Json(_) if has_wide_path() && !is_injected(Bug::WidePathWeighsLittle) => estimate(value),
+        _ => 0,
     }
 }
 
@@ -218,6 +229,7 @@ impl Keyspace {
             // A small change copies all of a shared string.
             let is_string = live.is_some_and(|record| matches!(record.value, Value::String(_)));
             added += RECORD_BYTES + if is_replaced { new.0 } else { new.0.saturating_sub(old.0) };
+            writes.weight += live.map_or(0, |record| rewritten_bytes(&record.value, args));
             writes.weight += match is_replaced || is_string {
                 true => old.0 + new.0,
                 false => old.0.abs_diff(new.0) + old.1.abs_diff(new.1) * ELEMENT_WEIGHT,

@@ -2,9 +2,6 @@
 
 use std::collections::BTreeMap;
 
-/// The maximum number of commands and subcommands.
-pub(crate) const COMMANDS_MAX: usize = 512;
-
 /// The command rules of a selector. They are stored as text, in order, so that a version with more commands reads them the same way. The
 /// set of allowed commands is recomputed wherever they are parsed.
 #[derive(Clone, Debug)]
@@ -27,7 +24,9 @@ impl Eq for Commands {}
 #[derive(Clone, Debug)]
 pub(crate) struct Allowed {
     /// A bit for each command, by its number.
-    bits: [u64; COMMANDS_MAX / 64],
+    bits: Vec<u64>,
+    /// The value of every word beyond `bits`.
+    rest: u64,
     /// Commands that are allowed only with one of these first arguments.
     first_words: BTreeMap<usize, Vec<Box<str>>>,
 }
@@ -35,8 +34,12 @@ pub(crate) struct Allowed {
 impl Commands {
     /// Allows all commands, or none.
     pub(crate) fn base(all: bool) -> Self {
-        let bits = [if all { u64::MAX } else { 0 }; COMMANDS_MAX / 64];
-        Self { all, rules: Vec::new(), allowed: Allowed { bits, first_words: BTreeMap::new() } }
+        let rest = if all { u64::MAX } else { 0 };
+        Self {
+            all,
+            rules: Vec::new(),
+            allowed: Allowed { bits: Vec::new(), rest, first_words: BTreeMap::new() },
+        }
     }
 
     /// Whether nothing was ever excluded.
@@ -54,7 +57,7 @@ impl Commands {
 impl Allowed {
     /// Whether the command with this number is allowed with this first argument.
     pub(crate) fn has(&self, number: usize, word: &[u8]) -> bool {
-        if self.bits[number / 64] >> (number % 64) & 1 == 1 {
+        if self.bits.get(number / 64).unwrap_or(&self.rest) >> (number % 64) & 1 == 1 {
             return true;
         }
         let words = self.first_words.get(&number);
@@ -63,6 +66,7 @@ impl Allowed {
 
     /// Allows or forbids a command with any arguments.
     pub(crate) fn set(&mut self, number: usize, allows: bool) {
+        self.bits.resize(self.bits.len().max(number / 64 + 1), self.rest);
         let bit = 1 << (number % 64);
         let word = &mut self.bits[number / 64];
         *word = if allows { *word | bit } else { *word & !bit };
@@ -74,6 +78,20 @@ impl Allowed {
         let words = self.first_words.entry(number).or_default();
         if !words.iter().any(|known| **known == *word) {
             words.push(word.into());
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rule_changes_one_command_of_any_number() {
+        for all in [false, true] {
+            let (mut allowed, changed) = (Commands::base(all).allowed, [511, 5000, 512, 0]);
+            changed.iter().for_each(|number| allowed.set(*number, !all));
+            assert!((0..6000).all(|number| allowed.has(number, b"") == (all != changed.contains(&number))));
         }
     }
 }

@@ -24,7 +24,7 @@ use std::{cmp::Ordering, sync::Arc};
 
 pub use self::user::User;
 pub(crate) use self::{
-    commands::{Allowed, COMMANDS_MAX, Commands},
+    commands::{Allowed, Commands},
     selector::{Access, KeyPattern, Selector},
     stored::put_users,
     user::Hash,

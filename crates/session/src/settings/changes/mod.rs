@@ -167,6 +167,19 @@ impl Configured {
         *self.record.borrow_mut() = Some(record);
     }
 
+    /// Applies the users that the cluster has refused. A newer cluster version may have the commands that their rules name.
+    async fn retry_users(&self, node: &Node) {
+        let (record, present) = (self.record.borrow().clone().unwrap_or_default(), Values::of_cluster(node));
+        for (name, entry) in record.iter().filter(|(name, _)| name.starts_with(USER_PREFIX)) {
+            if matches!(entry.action(entry.configured.as_ref(), &digest(present.get(name))), Action::Apply)
+                && self.warnings.borrow().contains_key(name)
+                && let Err(warning) = self.apply(node, name).await
+            {
+                tracing::warn!("{warning}");
+            }
+        }
+    }
+
     /// Writes a changed setting to the log. The error is the warning.
     async fn apply(&self, node: &Node, name: &str) -> Result<(), String> {
         let is_of_default = name == PASSWORD || name == user_setting(DEFAULT_USER);
@@ -245,6 +258,8 @@ impl Configured {
 /// Applies the changed settings, after the node has caught up and before it serves clients. Then keeps the record current.
 pub(crate) async fn apply_changes(node: &Rc<Node>) {
     let Some(configured) = &node.process.configured else { return };
+    let level_of = |node: &Node| node.replica.with_keyspace(|k| k.level().level);
+    let mut level = level_of(node);
     configured.reconcile(node).await;
     configured.observe(node).await;
     let node = node.clone();
@@ -252,6 +267,10 @@ pub(crate) async fn apply_changes(node: &Rc<Node>) {
         let mut last = (Vec::new(), node.access.users());
         while let Some(configured) = &node.process.configured {
             clock::sleep(INTERVAL).await;
+            if level_of(&node) > level {
+                level = level_of(&node);
+                configured.retry_users(&node).await;
+            }
             let now: (Vec<_>, _) = (parameters(&node.config).collect(), node.access.users());
             if now.0 != last.0 || !Arc::ptr_eq(&now.1, &last.1) {
                 configured.observe(&node).await;

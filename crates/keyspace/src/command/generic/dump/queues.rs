@@ -10,6 +10,8 @@
 //! | another user | may run `ACL SETUSER`, and can therefore act as any user | the jobs belong to the user of that name; refused if there is none |
 //! | a deleted user | may run `ACL SETUSER` | the jobs are removed, as `ACL DELUSER` removes them |
 
+use std::collections::BTreeSet;
+
 use quorate_data::error::CommandError;
 use quorate_data::number::parse_i64;
 use quorate_data::types::queue::{Owner, PortableQueue};
@@ -45,8 +47,8 @@ pub(super) fn admit(ctx: &mut WriteCtx<'_>, queue: PortableQueue<'_>) -> Result<
     Ok(Value::Queue(Box::new(queue)))
 }
 
-/// `RESTORE key 0 payload MERGE base [EXCEPT number,...]`: applies the changes of jobs from `base` to `payload`. The key keeps its
-/// settings and its TTL.
+/// `RESTORE key 0 payload MERGE base [EXCEPT number,...] [CANCELLED number,...]`: applies the changes of jobs from `base` to `payload`.
+/// The key keeps its settings and its TTL.
 pub(super) fn merge(
     ctx: &mut WriteCtx<'_>,
     base: PortableQueue<'_>,
@@ -54,21 +56,26 @@ pub(super) fn merge(
 ) -> Result<(), CommandError> {
     const TOO_MANY: CommandError =
         CommandError::fixed("OVERLOADED the merged queue would have too many jobs");
-    let except = match ctx.args[6..] {
-        [] => &[],
-        [option, numbers] if option.eq_ignore_ascii_case(b"EXCEPT") => numbers,
-        _ => return Err(CommandError::SYNTAX),
-    };
-    let numbers = except.split(|byte| *byte == b',').filter(|_| !except.is_empty());
-    let except = numbers.map(|text| u64::try_from(parse_i64(text)?).ok()).collect::<Option<_>>();
-    let (key, except) = (ctx.arg(1), except.ok_or(CommandError::NOT_AN_INTEGER)?);
+    let (key, mut except, mut cancelled) = (ctx.arg(1), BTreeSet::new(), BTreeSet::new());
+    for option in ctx.args[6..].chunks(2) {
+        let (jobs, list) = match option {
+            [name, list] if name.eq_ignore_ascii_case(b"EXCEPT") => (&mut except, list),
+            [name, list] if name.eq_ignore_ascii_case(b"CANCELLED") => (&mut cancelled, list),
+            _ => return Err(CommandError::SYNTAX),
+        };
+        for text in list.split(|byte| *byte == b',').filter(|_| !list.is_empty()) {
+            let number = parse_i64(text).and_then(|number| u64::try_from(number).ok());
+            jobs.insert(number.ok_or(CommandError::NOT_AN_INTEGER)?);
+        }
+    }
     let mut queue = ctx.get_queue(key)?.cloned().unwrap_or_default();
     queue.set_level(ctx.keyspace.level());
     let owners =
         base.owners().iter().map(|owner| user_number(ctx.keyspace.users(), ctx.keyspace.caller, *owner));
     let owners = owners.collect::<Result<Vec<_>, _>>()?;
     let (base, changed) = (base.into_queue(&owners, ctx.time_ms()), admit(ctx, changed)?);
-    let merged = queue.merged(&base, changed.as_queue()?, &except, ctx.time_ms()).ok_or(TOO_MANY)?;
+    let merged =
+        queue.merged(&base, changed.as_queue()?, &except, &cancelled, ctx.time_ms()).ok_or(TOO_MANY)?;
     let expiry = ctx.expire_at(key).flatten().map_or(Expiry::Clear, Expiry::At);
     ctx.set(key, Value::Queue(Box::new(merged)), expiry);
     ctx.notify(NotifyFlags::GENERIC, "restore", key);

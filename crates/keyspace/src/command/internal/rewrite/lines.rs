@@ -42,7 +42,9 @@ impl Keyspace {
                 self.put_line(self.shard_of(source), done, &[b"SREM", source, member]);
                 self.put_line(self.shard_of(destination), done, &[b"SADD", destination, member]);
             }
-            split @ (Split::Keys | Split::Pairs | Split::Streams) => self.put_parts(done, split),
+            split @ (Split::Keys | Split::Pairs | Split::Triples | Split::Streams) => {
+                self.put_parts(done, split)
+            }
             Split::Pop => self.put_pop(done),
             Split::Values | Split::AlwaysValues | Split::AllShards(_) => return false,
         }
@@ -102,6 +104,7 @@ fn with_keys<'a>(
     let key_of = |at: usize| numbers.get(at).copied().flatten();
     let number = |at: usize| match split {
         Split::Pairs => key_of(at).or_else(|| key_of(at.wrapping_sub(1))),
+        Split::Triples => (0..3).find_map(|back| key_of(at.wrapping_sub(back))),
         Split::Streams => key_of(at).or_else(|| key_of(at.wrapping_sub(positions.len()))),
         _ => key_of(at),
     };

@@ -60,7 +60,7 @@ pub(crate) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             }
             numbers
         }
-        ids => ids.iter().flat_map(|id| queue.find(id, level)).collect(),
+        ids => ids.iter().flat_map(|id| queue.find_to_manage(id, level)).collect(),
     };
     if !meant.iter().filter_map(|number| queue.job(*number)).all(is_allowed) {
         return Err(NOT_RETRIED);

@@ -217,7 +217,7 @@ struct Adding {
 fn add(ctx: &mut WriteCtx<'_>, key: &[u8], job: Job, how: Adding, reply: &mut Reply<'_>) -> Outcome {
     let (Adding { replace, with_uid }, level) = (how, ctx.keyspace.level());
     // Check everything before changing anything.
-    if level.identifies_jobs && Queue::is_generated_id(ctx.get_queue(key)?, &job.name) {
+    if level.identifies_jobs && Queue::is_id_of_unrelated_job(ctx.get_queue(key)?, &job.name, ctx.time_ms()) {
         return Err(GENERATED_ID);
     }
     if ctx.get_queue(key)?.is_some_and(|queue| queue.is_full_for(&job)) {
@@ -240,6 +240,8 @@ fn add(ctx: &mut WriteCtx<'_>, key: &[u8], job: Job, how: Adding, reply: &mut Re
     let (name, has_priority, now) = (job.name.clone(), job.head_start_ms > 0, ctx.keyspace.queue_time());
     let queue = queue_of(ctx, key)?;
     let added = queue.push(job, replace).map(|job| job.number);
+    // A generated ID keeps reporting the outcome of its first job.
+    let needs_uid = level.identifies_jobs && queue.with_generated_id(&name).is_some();
     if has_priority && level.identifies_jobs {
         queue.order_due_jobs(now);
     }
@@ -247,7 +249,7 @@ fn add(ctx: &mut WriteCtx<'_>, key: &[u8], job: Job, how: Adding, reply: &mut Re
         ctx.notify(NotifyFlags::GENERIC, "qadd", key);
     }
     match added.or(duplicate.filter(|_| with_uid)) {
-        Some(number) if with_uid => reply.bulk(Job::uid(number).as_bytes()),
+        Some(number) if with_uid || needs_uid => reply.bulk(Job::uid(number).as_bytes()),
         Some(number) if name.is_empty() => reply.bulk(number.to_string().as_bytes()),
         Some(_) => reply.bulk(&name),
         None => reply.null(),

@@ -55,6 +55,9 @@ impl Digest {
             }
             Value::Stream(stream) => self.stream(stream),
             Value::Queue(queue) => queue.fields_from(0).for_each(|field| self.mix(&field)),
+            Value::Json(document) => document.fields_from(0).for_each(|field| self.mix(&field)),
+            Value::Bloom(filter) => filter.fields_from(0).for_each(|field| self.mix(&field)),
+            Value::Cuckoo(filter) => filter.fields_from(0).for_each(|field| self.mix(&field)),
         }
         if record.expire_at_ms() != 0 {
             self.xor(b"!!expire!!");
@@ -108,6 +111,7 @@ fn type_number(value: &Value) -> u32 {
         Value::Set(_) => 2,
         Value::SortedSet(_) => 3,
         Value::Hash(_) => 4,
+        Value::Json(_) | Value::Bloom(_) | Value::Cuckoo(_) => 5,
         Value::Stream(_) => 6,
         // Above the codes that Redis uses.
         Value::Lock(_) => 100,

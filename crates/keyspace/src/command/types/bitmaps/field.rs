@@ -201,7 +201,7 @@ pub(crate) fn bitfield(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
     let key = ctx.arg(1);
     let steps = parse(ctx.args.get(2..).unwrap_or_default())?;
     let writes = steps.iter().filter(|(_, action)| !matches!(action, Action::Get));
-    let len = writes.map(|(field, _)| field.string_len()).max().unwrap_or(0);
+    let len = writes.clone().map(|(field, _)| field.string_len()).max().unwrap_or(0);
     if len == 0 {
         ctx.count_as_read(key);
     }
@@ -225,7 +225,8 @@ pub(crate) fn bitfield(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
         return Ok(());
     }
     let mut has_written = false;
-    change(ctx, key, len, |bytes| {
+    let ranges = writes.map(|(field, _)| (field.offset / 8) as usize..field.string_len());
+    change(ctx, key, len, ranges, |bytes| {
         for (field, action) in &steps[done..] {
             let (new, answer) = evaluate(*field, *action, bytes);
             if let Some(new) = new {

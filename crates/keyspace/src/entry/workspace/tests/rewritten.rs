@@ -59,6 +59,11 @@ fn a_multi_key_pop_names_only_the_key_it_popped() {
 fn per_key_commands_are_split_by_shard() {
     assert_eq!(steps(&["MSET h 1 g 2 h 3"]), ["1: MSET g 2", "2: MSET h 1 h 3"]);
     assert_eq!(steps(&["MSET h 1 g 2", "DEL h g f"]), ["0: DEL f", "1: DEL g", "2: DEL h"]);
+    let documents = "JSON.MSET h $ {} g $ [1] h n 3";
+    assert_eq!(steps(&[documents]), ["1: JSON.MSET g $ [1]", "2: JSON.MSET h $ {} h n 3"]);
+    let script = "EVAL redis.call('JSON.ARRPOP','g')redis.call('CF.ADD','f',1) 0";
+    let lines = steps(&[documents, script]);
+    assert_eq!([&lines[0], &lines[2]], ["0: CF.ADD f 1", "1: JSON.ARRPOP g"]);
     let groups = ["XGROUP CREATE h g 0 MKSTREAM", "XGROUP CREATE g g 0 MKSTREAM", "XADD h 1 f v"];
     assert_eq!(
         steps(&[&groups[..], &["XREADGROUP GROUP g me COUNT 1 STREAMS h g > 0"]].concat()),

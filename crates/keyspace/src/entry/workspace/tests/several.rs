@@ -28,6 +28,8 @@ const LINES: &str = "
     MSETEX 2 string:a n string:b n PX 300|MSETEX 2 string:a n string:b n XX KEEPTTL|HSETEX hash:a PX 400 FIELDS 1 n n
 SADDEX set:a PX 900 MEMBERS 3 n 1 2|ZPEXPIRE zset:a 900 MEMBERS 3 n 1 2|ZMOVE zset:a zset:b MAX COUNT 2|BZMOVE zset:a zset:b MIN 0
 ZMOVEMEMBER zset:a zset:b NX MEMBERS 2 n 1|XREADGROUP GROUP g1 c1 MAXCOUNT 2 STREAMS stream:a stream:b > >
+JSON.MSET json:a $ [1] json:b $ [[2]]|JSON.MSET json:a $[0] n json:b $..* n json:a $[*] []|JSON.MGET json:a json:b string:c $
+BF.ADD bloom:a n|CF.ADD cuckoo:a n
 PFADD hll:a n|SADD set:a n|SADD set:b n|RPUSH list:a n|RPUSH list:b n|ZADD zset:a n n|ZADD zset:b n n|SET string:a n";
 
 /// Scripts that compute key names from values.
@@ -39,10 +41,14 @@ const SCRIPTS: [&str; 4] = [
     "redis.call('SADD', 'set:' .. redis.call('DBSIZE'), KEYS[1]) return redis.call('SMEMBERS', 'set:3')",
 ];
 
-const TYPES: [&str; 10] = ["string", "list", "set", "hash", "zset", "stream", "hll", "geo", "lock", "queue"];
+const TYPES: [&str; 13] = [
+    "string", "list", "set", "hash", "zset", "stream", "hll", "geo", "lock", "queue", "json", "bloom",
+    "cuckoo",
+];
 
 pub(super) fn draw(lines: &mut Lines) -> Line {
-    let (first, number, of_type) = (lines.below(5), lines.below(5).to_string(), TYPES[lines.below(10)]);
+    let (first, number, of_type) =
+        (lines.below(5), lines.below(5).to_string(), TYPES[lines.below(TYPES.len())]);
     let key = |name: &str, at: usize| format!("{name}:{}", (first + at) % 5);
     if lines.below(8) == 0 {
         let line = ["EVAL", SCRIPTS[lines.below(4)], "2", &key("string", 0), &key("list", 1)];

@@ -1,4 +1,4 @@
-//! The marks of the members of one key, or of the bit ranges of a string.
+//! The marks of the members of one key, of the paths of a document, or of the bit ranges of a string.
 //!
 //! A long partition can leave millions on one key. So a clone takes constant time, and indexes find the marks that an operation concerns.
 
@@ -106,6 +106,11 @@ impl MemberMarks {
     pub(super) fn names_in(&self, range: &Range<SmallBytes>) -> Vec<SmallBytes> {
         let names = self.iter_from(self.position(range.start.as_bytes())).map(|(name, _)| name);
         sorted(names.take_while(|name| **name < range.end))
+    }
+
+    pub(super) fn names_with_prefix(&self, prefix: &[u8]) -> Vec<SmallBytes> {
+        let names = self.iter_from(self.position(prefix)).map(|(name, _)| name);
+        sorted(names.take_while(|name| name.as_bytes().starts_with(prefix)))
     }
 
     pub(super) fn push(&mut self, name: SmallBytes, mark: Mark) {
@@ -262,6 +267,6 @@ mod tests {
             let state = |(_, mark): &(SmallBytes, Mark)| (mark.writes, mark.until_ms);
             assert!(marks.iter_from(0).map(state).eq(model.iter().map(state)), "step {step}");
         }
-        assert_eq!(marks.bytes, model.iter().map(|(name, mark)| bytes_of(name, mark)).sum());
+        assert_eq!(marks.bytes, model.iter().map(|(name, mark)| bytes_of(name, mark)).sum::<usize>());
     }
 }

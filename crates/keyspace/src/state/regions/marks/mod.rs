@@ -1,8 +1,8 @@
 //! Marks: the folded writes of a key that some region may not have seen. A later effect that replaces one without having seen it is a
 //! conflict (R170).
 //!
-//! There is one mark for each region and place, however many writes it stands for. A place is the whole value, the TTL, a member, or a range
-//! of bits. From cluster version 8 on, the removal of a key, of a member or of elements leaves a mark too (R207).
+//! There is one mark for each region and place, however many writes it stands for. A place is the whole value, the TTL, a member, a JSON
+//! path, or a range of bits. From cluster version 8 on, the removal of a key, of a member or of elements leaves a mark too (R207).
 
 mod members;
 
@@ -71,6 +71,8 @@ pub(crate) enum Place<'a> {
     Value,
     Ttl,
     Member(&'a [u8]),
+    /// It includes the paths below it.
+    Path(&'a [u8]),
     Bits(Range<u64>),
 }
 
@@ -85,6 +87,7 @@ impl<'a> Place<'a> {
                 | MemberTtl,
                 [member, ..],
             ) => Self::Member(member),
+            (_, [path, ..]) if op.has_path() => Self::Path(path),
             (SetBits, _) => bits(number(args, 0), number(args, 1)),
             (SetRange, [_, part]) => bits(number(args, 0).saturating_mul(8), 8 * part.len() as u64),
             _ => Self::Value,
@@ -142,7 +145,7 @@ impl Marks {
         let (region, op) = (mark.last.region(), mark.last.op());
         let name = match Place::of(op, &mark.last.parse().1) {
             Place::Value | Place::Ttl => None,
-            Place::Member(member) => Some(SmallBytes::new(member)),
+            Place::Member(member) | Place::Path(member) => Some(SmallBytes::new(member)),
             Place::Bits(bits) => {
                 self.bits_max = self.bits_max.max(bits.end - bits.start);
                 Some(name_of(bits.start, bits.end))
@@ -179,6 +182,15 @@ impl Marks {
             Place::Member(member) => {
                 let is_replaced = |mark: &Mark| !is_ttl(effect.op()) || is_ttl(mark.last.op());
                 self.take(Some(member), is_replaced).iter().for_each(lose);
+            }
+            Place::Path([]) => {
+                self.take(None, |mark| !is_ttl(mark.last.op())).iter().for_each(&mut lose);
+                return self.members.take().inspect(|members| members.visit_unseen(effect, lose));
+            }
+            Place::Path(path) => {
+                for name in self.members.as_ref()?.names_with_prefix(path) {
+                    self.take(Some(name.as_bytes()), |_| true).iter().for_each(&mut lose);
+                }
             }
             Place::Bits(bits) => {
                 let near = name_of(bits.start.saturating_sub(self.bits_max), 0)..name_of(bits.end, 0);

@@ -1,0 +1,64 @@
+//! [`Steps`]: the work limit of one command. It counts contents, never time or layout, so all replicas stop at the same point.
+
+use super::super::{Node, Result};
+use crate::error::CommandError;
+
+const STEPS_MAX: usize = 20_000_000;
+const BYTES_PER_STEP: usize = 16;
+/// The steps of one change, which copies a leaf.
+pub(in super::super) const CHANGE_STEPS: usize = 32;
+
+const TOO_MANY: CommandError = CommandError::fixed(
+    "ERR the JSON paths of this command need more than 20000000 steps: use a more specific path",
+);
+
+/// The steps that a command has left. Visiting a value is one step.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Steps(usize);
+
+impl Default for Steps {
+    fn default() -> Self {
+        Self(STEPS_MAX)
+    }
+}
+
+impl Steps {
+    /// For repeating a command that has stayed within the limit.
+    pub fn unlimited() -> Self {
+        Self(usize::MAX)
+    }
+
+    /// The steps that were counted since [`Self::default`].
+    pub fn spent(&self) -> usize {
+        STEPS_MAX.saturating_sub(self.0)
+    }
+
+    /// Counts steps, and fails beyond the limit.
+    #[inline]
+    pub fn charge(&mut self, steps: usize) -> Result {
+        let Some(left) = self.0.checked_sub(steps) else { return Err(TOO_MANY) };
+        self.0 = left;
+        Ok(())
+    }
+
+    /// Counts bytes that are compared or copied.
+    pub fn charge_bytes(&mut self, bytes: usize) -> Result {
+        self.charge(bytes / BYTES_PER_STEP)
+    }
+
+    /// Counts finding or counting the items of a value, which scans up to 2 KiB.
+    pub fn charge_lookup(&mut self, node: Node<'_>) -> Result {
+        self.charge(1 + node.byte_len().min(2048) / 128)
+    }
+
+    /// Looks up a member, and counts that.
+    pub(in super::super) fn member<'a>(
+        &mut self,
+        node: Node<'a>,
+        name: &[u8],
+    ) -> Result<Option<(usize, Node<'a>)>> {
+        self.charge_lookup(node)?;
+        self.charge_bytes(name.len())?;
+        Ok(node.member(name))
+    }
+}

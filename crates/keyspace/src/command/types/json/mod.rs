@@ -1,0 +1,48 @@
+//! Commands on JSON documents. A path with `$` gets an array with a result for each match. A legacy path gets one result.
+
+pub(crate) mod reads;
+pub(crate) mod writes;
+
+use quorate_data::error::CommandError;
+use quorate_data::number::parse_i64;
+use quorate_data::types::json::{Number, Steps};
+
+pub(crate) use self::writes::path_changes;
+use crate::command::reply::Reply;
+
+type Outcome<T = ()> = Result<T, CommandError>;
+
+const NO_SUCH_PATH: CommandError = CommandError::fixed("ERR Path does not exist");
+/// The path of a command that names none.
+const LEGACY_ROOT: &[u8] = b".";
+
+/// Runs a handler within the work limit, and reports its work.
+pub(crate) fn counted(
+    reply: &mut Reply<'_>,
+    run: impl FnOnce(&mut Reply<'_>, &mut Steps) -> Outcome,
+) -> Outcome {
+    let mut steps = Steps::default();
+    let outcome = run(reply, &mut steps);
+    reply.set_work(steps.spent());
+    outcome
+}
+
+fn integer(text: &[u8]) -> Outcome<i64> {
+    parse_i64(text).ok_or(CommandError::NOT_AN_INTEGER)
+}
+
+/// Refuses the options of Redis that Quorate lacks.
+fn refuse_unsupported(option: &[u8]) -> Outcome {
+    match ["FORMAT", "FPHA"].iter().find(|name| option.eq_ignore_ascii_case(name.as_bytes())) {
+        Some(name) => Err(CommandError::new(format!("ERR the option {name} is not supported"))),
+        None => Ok(()),
+    }
+}
+
+fn put_number(reply: &mut Reply<'_>, number: Number) {
+    match number {
+        Number::Signed(n) => reply.int(n),
+        Number::Unsigned(n) => reply.big_number(itoa::Buffer::new().format(n)),
+        Number::Float(x) => reply.double(x),
+    }
+}

@@ -1,0 +1,220 @@
+//! Finds out whether the target has changed what a write of a document or a filter has relied on.
+//!
+//! A *check* has three words:
+//! - a JSON path; `deletions` for that count of a cuckoo filter; or a command on a filter, and optionally a space and its argument,
+//! - the SHA-1s of which the reply of JSON.GET, or the integers in the reply of that command, must have one,
+//! - the JSON types with which the path's first match passes in any case. `none` stands for no match.
+
+use std::collections::BTreeSet;
+
+use quorate_data::number::parse_i64;
+use quorate_data::types::json::{Change, Kind, Node, Path, PathChange, Steps, path_text};
+use quorate_data::value::Value;
+use quorate_script::Sha;
+
+use crate::command::JsonWrite;
+use crate::psync::documents::{JsonLine, slices};
+use crate::state::deferred_effects::StartOfKey;
+use crate::state::keyspace::Keyspace;
+
+/// Defines the Lua function `is_unchanged` for the checks in a range of the arguments.
+macro_rules! is_unchanged {
+    () => {
+        "local function text_at(path) if path:sub(1, 1) == '$' then return redis.pcall('JSON.GET', KEYS[1], path) end \
+         if path == 'deletions' then return tostring(redis.pcall('CF.INFO', KEYS[1])[10]) end \
+         local space, numbers = path:find(' '), {} \
+         for _, part in ipairs(space and {redis.pcall(path:sub(1, space - 1), KEYS[1], path:sub(space + 1))} or redis.pcall(path, KEYS[1])) do \
+         if type(part) == 'number' then numbers[#numbers + 1] = part end end \
+         return table.concat(numbers, ' ') end \
+         local function is_unchanged(first, last) for at = first, last, 3 do \
+         if ARGV[at + 2] == '' or not ARGV[at + 2]:find((redis.pcall('JSON.TYPE', KEYS[1], ARGV[at]) or {})[1] or 'none') then \
+         local text = text_at(ARGV[at]) \
+         if not ARGV[at + 1]:find(redis.sha1hex(type(text) == 'string' and text or '')) then return false end end end return true end "
+    };
+}
+
+pub(crate) use is_unchanged;
+
+/// A write with more checks has one for the whole document.
+const CHECKS_MAX: usize = 1000;
+/// A larger array element is recognized by the small ones among this many of its first items, so a write does not cost its size.
+const ELEMENT_BYTES_MAX: usize = 4096;
+const SAMPLED_ITEMS: usize = 16;
+
+/// The reply of JSON.GET. It is empty for an error or a missing key.
+fn text_at(value: Option<&Value>, path: &[u8]) -> Vec<u8> {
+    let reply =
+        value.and_then(|value| Keyspace::read_isolated(value, &[b"JSON.GET", path])).unwrap_or_default();
+    reply.splitn(2, |byte| *byte == b'\n').nth(1).unwrap_or_default().trim_ascii_end().to_vec()
+}
+
+fn first_match<'a>(value: Option<&'a Value>, path: &[u8]) -> Option<Node<'a>> {
+    Path::parse(path).ok()?.find(value?.as_json().ok()?.root(), &mut Steps::default()).ok()?.first().copied()
+}
+
+/// The SHA-1 for a path whose only match has this text.
+pub(crate) fn sha_of_match(text: &[u8]) -> Vec<u8> {
+    Sha::of(&[b"[", text, b"]"].concat()).to_string().into()
+}
+
+/// The check that a read of a filter, whose `line` lacks the key, gives the same integers.
+pub(super) fn check_reply(filter: &Value, line: &[&[u8]]) -> [Vec<u8>; 3] {
+    let reply = Keyspace::read_isolated(filter, line).unwrap_or_default();
+    let numbers =
+        Vec::from_iter(reply.split(u8::is_ascii_whitespace).filter_map(|word| word.strip_prefix(b":")));
+    [line.join(&b' '), Sha::of(&numbers.join(&b' ')).to_string().into(), Vec::new()]
+}
+
+/// Splits a path before each dot and bracket that is outside of brackets. Returns each part after what precedes it.
+fn segments(path: &[u8]) -> Vec<(&[u8], &[u8])> {
+    let (mut starts, mut quote, mut depth, mut bytes) = (Vec::new(), None, 0, path.iter().enumerate());
+    while let Some((at, &byte)) = bytes.next() {
+        match (quote, byte) {
+            (Some(_), b'\\') => _ = bytes.next(),
+            (Some(open), _) => quote = (open != byte).then_some(open),
+            (_, b'"' | b'\'') if depth > 0 => quote = Some(byte),
+            (_, b']') => depth -= 1,
+            (_, b'.' | b'[') => {
+                starts.extend((depth == 0 && !path[..at].ends_with(b".")).then_some(at));
+                depth += i32::from(byte == b'[');
+            }
+            _ => {}
+        }
+    }
+    starts.push(path.len());
+    starts.windows(2).map(|pair| path[..pair[1]].split_at(pair[0])).collect()
+}
+
+/// The segments that are indexes or slices, each after the path of its array.
+fn positions(path: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
+    segments(path).into_iter().filter(|(_, segment)| {
+        segment.contains(&b'[')
+            && segment.iter().all(|byte| byte.is_ascii_digit() || b".[]-:, ".contains(byte))
+    })
+}
+
+/// The paths whose values tell an array element from others.
+fn identifying(element: Vec<u8>, old: Option<&Value>) -> Vec<Vec<u8>> {
+    let is_small = |node: Node<'_>| node.byte_len() <= ELEMENT_BYTES_MAX;
+    let items: Vec<_> = match first_match(old, &element).filter(|node| !is_small(*node)) {
+        Some(node) if node.is_object() => {
+            node.members().take(SAMPLED_ITEMS).map(|(name, item)| (path_text(&[name]), item)).collect()
+        }
+        Some(node) if node.is_array() => {
+            (0..SAMPLED_ITEMS).map(|at| format!("$[{at}]").into_bytes()).zip(node.items()).collect()
+        }
+        _ => Vec::new(),
+    };
+    let small = items.iter().filter(|(_, item)| is_small(*item));
+    let paths = Vec::from_iter(small.map(|(path, _)| [&element, &path[1..]].concat()));
+    if paths.is_empty() { vec![element] } else { paths }
+}
+
+/// A legacy path writes all its matches, but JSON.GET returns only one.
+fn with_all_matches(path: &[u8]) -> Vec<u8> {
+    match path {
+        b"." | b"$" => b"$".into(),
+        [b'$', b'.' | b'[' | b' ', ..] => path.into(),
+        [b'.' | b'[', ..] => [b"$", path].concat(),
+        _ => [b"$.", path].concat(),
+    }
+}
+
+/// The check that a path has its `old` values, or the `new` ones.
+pub(crate) fn check(path: Vec<u8>, old: Option<&Value>, new: Option<&Value>) -> [Vec<u8>; 3] {
+    let sha = |value| Sha::of(&text_at(value, &path)).to_string().into_bytes();
+    let shas = [sha(old), new.map(|new| sha(Some(new))).unwrap_or_default()].concat();
+    [path, shas, Vec::new()]
+}
+
+/// A merge patch overwrites its leaves, and their parents unless those are objects.
+fn merge_checks(changes: &[PathChange], old: Option<&Value>, new: Option<&Value>) -> Vec<Vec<u8>> {
+    let (mut checks, mut parents) = (Vec::new(), BTreeSet::new());
+    for PathChange { names, change } in changes {
+        if matches!(change, Change::Object) {
+            let [path, sha, _] = check(path_text(&slices(names)), old, None);
+            checks.extend([path, sha, b"object".into()]);
+            parents.insert(&names[..]);
+        } else {
+            checks.extend(check(path_text(&slices(names)), old, new));
+        }
+        if let Some((_, parent)) = names.split_last().filter(|(_, parent)| parents.insert(parent)) {
+            checks.extend([path_text(&slices(parent)), Vec::new(), b"object".into()]);
+        }
+    }
+    checks
+}
+
+impl JsonLine<'_> {
+    /// The paths of the values that it overwrites or removes, and of the elements that it selects by position.
+    fn overwritten(self, old: Option<&Value>) -> Vec<Vec<u8>> {
+        use JsonWrite::*;
+        let paths = self.paths();
+        let number = |at: usize| self.args.get(at).and_then(|text| parse_i64(text)).unwrap_or(-1);
+        let elements = |selector: &str| [&with_all_matches(paths[0]), selector.as_bytes()].concat();
+        let mut all = match self.write {
+            Increment | Multiply | AppendText | Append | Insert => Vec::new(),
+            Pop => {
+                let (exact, nearest) =
+                    (elements(&format!("[{}]", number(3))), if number(3) < 0 { "[0]" } else { "[-1]" });
+                vec![if text_at(old, &exact).len() > "[]".len() { exact } else { elements(nearest) }]
+            }
+            Trim => {
+                let front = (number(3) != 0).then(|| format!("[:{}]", number(3)));
+                let back = (number(4) != -1).then(|| format!("[{}:]", number(4).saturating_add(1)));
+                front.iter().chain(&back).map(|selector| elements(selector)).collect()
+            }
+            Set | SetMany | Merge | Delete | Clear | Toggle => {
+                paths.iter().map(|path| with_all_matches(path)).collect()
+            }
+        };
+        for path in paths.iter().take(CHECKS_MAX).map(|path| with_all_matches(path)) {
+            all.extend(positions(&path).flat_map(|(array, index)| identifying([array, index].concat(), old)));
+        }
+        all.sort_unstable();
+        all.dedup();
+        if all.len() > CHECKS_MAX { vec![b"$".to_vec()] } else { all }
+    }
+
+    /// The words of its checks.
+    pub(crate) fn checks(self, old: Option<&Value>, new: Option<&Value>) -> Vec<Vec<u8>> {
+        if self.write == JsonWrite::Merge
+            && !self.may_use_positions()
+            && let Some(changes) = self.changes(old).filter(|changes| changes.len() <= CHECKS_MAX)
+        {
+            return merge_checks(&changes, old, new);
+        }
+        // The client may have repeated the write at the target.
+        let repeated =
+            new.filter(|_| matches!(self.write, JsonWrite::Set | JsonWrite::SetMany | JsonWrite::Merge));
+        self.overwritten(old).into_iter().flat_map(|path| check(path, old, repeated)).collect()
+    }
+
+    /// The checks at the start of its transaction with which its own `checks` pass, and its paths match.
+    pub(super) fn checks_at_start(self, checks: &[Vec<u8>], start: &mut StartOfKey) -> Vec<Vec<u8>> {
+        use JsonWrite::*;
+        let (old, mut words) = (start.document.as_ref(), Vec::new());
+        for [path, _, types] in checks.as_chunks().0 {
+            let path = positions(path)
+                .next()
+                .filter(|_| start.has_moved_elements)
+                .map_or(&path[..], |(array, _)| array);
+            if start.checked.insert([path.to_vec(), types.clone()]) {
+                let [path, sha, _] = check(path.to_vec(), old, None);
+                words.extend([path, sha, types.clone()]);
+            }
+        }
+        for path in self.paths().iter().take(CHECKS_MAX).map(|path| with_all_matches(path)) {
+            let mut nearest = [&path[..]].into_iter().chain(segments(&path).pop().map(|(parent, _)| parent));
+            let Some((path, node)) = nearest.find_map(|path| Some((path, first_match(old, path)?))) else {
+                continue;
+            };
+            let types = if let Kind::Number(_) = node.kind() { "integer number" } else { node.kind().name() };
+            if start.checked.insert([path.to_vec(), types.into()]) {
+                words.extend([path.to_vec(), Vec::new(), types.into()]);
+            }
+        }
+        start.has_moved_elements |= matches!(self.write, Delete | Append | Insert | Pop | Trim);
+        words
+    }
+}

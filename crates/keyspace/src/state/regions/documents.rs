@@ -1,0 +1,55 @@
+//! Runs the effects on JSON documents.
+//!
+//! Their first argument is a path: member names, each after its length. A path thus starts with the paths of all its ancestors.
+
+use quorate_data::types::json::{Change, Document};
+use quorate_data::varint::{put_bytes, take_bytes};
+
+use super::effect::{Args, Op};
+
+pub(crate) fn encode_path(names: &[impl AsRef<[u8]>]) -> Vec<u8> {
+    let mut path = Vec::new();
+    names.iter().for_each(|name| put_bytes(&mut path, name.as_ref()));
+    path
+}
+
+pub(crate) fn names_of(mut path: &[u8]) -> Args<'_> {
+    std::iter::from_fn(|| take_bytes(&mut path).ok()).collect()
+}
+
+/// The ancestors of a path, from the root on.
+pub(super) fn ancestors(path: &[u8]) -> Args<'_> {
+    let mut rest = path;
+    let next = || {
+        let ancestor = &path[..path.len() - rest.len()];
+        take_bytes(&mut rest).ok().map(|_| ancestor)
+    };
+    std::iter::from_fn(next).collect()
+}
+
+pub(super) fn run(op: Op, args: &[&[u8]], document: &mut Document) -> Option<()> {
+    let (path, operands) = args.split_first()?;
+    let operand = || Document::parse(operands.first()?).ok();
+    let change = match op {
+        Op::JsonSet if path.is_empty() => return operand().map(|new| *document = new),
+        Op::JsonSet => Change::Set(operand()?),
+        Op::JsonDel => Change::Delete,
+        Op::JsonObject => Change::Object,
+        Op::JsonIncrBy => Change::Increment(operand()?),
+        Op::JsonAppendText => Change::AppendText(operand()?),
+        Op::JsonAppend => Change::Append(Document::parse_elements(operands).ok()?),
+        _ => return None,
+    };
+    document.apply(&names_of(path), &change).then_some(())
+}
+
+pub(crate) fn op_of(change: &Change) -> Op {
+    match change {
+        Change::Set(_) => Op::JsonSet,
+        Change::Delete => Op::JsonDel,
+        Change::Object => Op::JsonObject,
+        Change::Increment(_) => Op::JsonIncrBy,
+        Change::AppendText(_) => Op::JsonAppendText,
+        Change::Append(_) => Op::JsonAppend,
+    }
+}

@@ -1,0 +1,193 @@
+"""Import, export and comparison of JSON documents and filters. No package has Redis's modules, so the files and the source are built here."""
+
+import contextlib
+import json
+import socketserver
+import string
+import struct
+import threading
+
+import pytest
+from resp_client import Connection, ErrorReply, encode
+from test_import_inputs import RDB_END, RDB_HEAD, beside, load, node, refusal, shared_node  # noqa: F401
+from transfer import LIBRARY, addr, contents, fill, quorate, send
+
+# ruff: noqa: F811
+pytestmark = pytest.mark.slow_elections
+FAR_MS = 4_000_000_000_000
+LETTERS = string.ascii_uppercase + string.ascii_lowercase + string.digits + "-_"
+
+
+@pytest.fixture
+def other(make_cluster):
+    return make_cluster().start(1).nodes[0]
+
+
+def length(number):
+    return bytes([number]) if number < 64 else b"\x81" + struct.pack(">Q", number)
+
+
+def module_data(name, version, *items):
+    id = sum(LETTERS.index(letter) << (58 - 6 * at) for at, letter in enumerate(name)) + version
+    return length(id) + b"".join(b"\x02" + length(item) if isinstance(item, int) else b"\x05" + length(len(item)) + item for item in items) + b"\0"
+
+
+def module_key(key, *data):
+    return b"\x07" + length(len(key)) + key + module_data(*data)
+
+
+def payload(*data):
+    """Without a checksum, as in a replication stream."""
+    return b"\x07" + module_data(*data) + b"\x0b" + bytes(9)
+
+
+def aux(name, *items):
+    return b"\xf7" + module_data(name, 2, 1, *items)
+
+
+def rdb(path, *parts):
+    path.write_bytes(RDB_HEAD + b"".join(parts) + RDB_END)
+    return path
+
+
+def stream(*lines):
+    return b"".join(encode(*(line.split() if isinstance(line, str) else line)) for line in lines)
+
+
+def chunks(node, family, key):
+    """The commands with which an AOF rewrite saves a filter."""
+    lines, cursor = [], 0
+    while (chunk := node.call(f"{family}.SCANDUMP", key, cursor))[0]:
+        lines.append([f"{family}.LOADCHUNK", key, *chunk])
+        cursor = chunk[0]
+    return lines
+
+
+def serialized(reply):
+    if isinstance(reply, list):
+        return b"*%d\r\n" % len(reply) + b"".join(map(serialized, reply))
+    if isinstance(reply, bytes):
+        return b"$%d\r\n%s\r\n" % (len(reply), reply)
+    return b"$-1\r\n" if reply is None else ({int: ":", str: "+", ErrorReply: "-"}[type(reply)] + f"{reply}\r\n").encode()
+
+
+class Primary(socketserver.ThreadingTCPServer):
+    """Replicates a given RDB file and stream. A node answers the reads, so a test decides what the commands did on the source."""
+
+    daemon_threads = True
+    ID = "a" * 40
+
+    def __init__(self, node, file, commands):
+        super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
+        self.node, self.file, self.commands = node, file.read_bytes(), commands
+        self.url = f"redis://127.0.0.1:{self.server_address[1]}"
+        threading.Thread(target=self.serve_forever, args=[0.05], daemon=True).start()
+
+    def __exit__(self, *_):
+        self.shutdown()
+        self.server_close()
+
+    def finish_request(self, request, address):
+        with contextlib.suppress(OSError), self.node.connect(60) as backend:
+            client = Connection(address, 300, request)
+            while (line := client.receive())[0] != b"PSYNC":
+                request.sendall(serialized(self.answer(line, backend)))
+            if line[1] == b"?":
+                request.sendall(f"+FULLRESYNC {self.ID} 0\r\n${len(self.file)}\r\n".encode() + self.file + self.commands)
+            else:
+                request.sendall(b"+CONTINUE\r\n" + self.commands[int(line[2]) - 1 :])
+            while request.recv(4096):
+                pass
+
+    def answer(self, line, backend):
+        if line[0] in (b"QUORATE", b"REPLCONF", b"CLUSTER"):
+            return ErrorReply("ERR unknown command")
+        if line[0] == b"INFO" and line[1:] != [b"keyspace"]:
+            return f"role:master\r\nmaster_replid:{self.ID}\r\nmaster_repl_offset:{len(self.commands)}\r\n".encode()
+        return backend.pipeline([line])[0]
+
+
+def test_a_file_with_both_json_encodings_and_empty_metadata(node, tmp_path):
+    large, deep = json.dumps(["x" * 100] * 9000, separators=(",", ":")).encode(), b"[" * 128 + b"]" * 128
+    file = rdb(
+        tmp_path / "a.rdb",
+        aux("ft_index0", 0),
+        aux("scdtype00"),
+        module_key(b"large", "ReJSON-RL", 3, large),
+        b"\xfc" + struct.pack("<Q", FAR_MS) + module_key(b"cbor", "ReJSON-RL", 4, b"\xa1\x61a\x82\x01\xf9\x3e\x00"),
+        module_key(b"deep", "ReJSON-RL", 3, deep),
+    )
+    output = load(node, file)
+    assert "verified 3 keys: 0 differences" in output and "not imported" not in output
+    assert send(node, ["JSON.GET large", "JSON.GET cbor", "PEXPIRETIME cbor", "JSON.GET deep"]) == [large, b'{"a":[1,1.5]}', FAR_MS, deep]
+
+
+def test_other_module_data_is_reported_by_name(node, tmp_path):
+    for part, reason in [
+        (module_key(b"k", "TSDB-TYPE", 6, bytes(300_000), 1), 'module TSDB-TYPE, such as key "k"'),
+        (module_key(b"k", "ReJSON-RL", 9, b"1"), "ReJSON-RL in encoding version 9"),
+        (module_key(b"k", "ReJSON-RL", 3, b"[" * 200 + b"]" * 200), "beyond the limits"),
+        (module_key(b"k", "MBbloom--", 4, 0, 2**60), "damaged"),
+        (aux("ft_index0", 1, b"index"), "search indexes"),
+    ]:
+        file = rdb(tmp_path / "a.rdb", part, module_key(b"good", "ReJSON-RL", 3, b"1"))
+        assert reason in refusal(node, file)
+        assert reason in load(node, file, "--skip-unsupported") and node.call("KEYS", "*") == [b"good"]
+
+
+def test_an_aof_gives_the_values_of_redis_or_says_that_it_cannot(node, tmp_path):
+    send(node, [["BF.MADD", "b", *range(300)], ["CF.INSERT", "c", "ITEMS", *range(300)]])
+    dumps, bloom, cuckoo, file = send(node, ["DUMP b", "DUMP c"]), chunks(node, "BF", "b"), chunks(node, "CF", "c"), tmp_path / "a.aof"
+    merges = ['JSON.MERGE d $ {"a":null,"b":1}', 'JSON.MERGE d $.c {"n":null}', 'JSON.MERGE d .e {"n":null}', 'JSON.MERGE d $ {"b":null}']
+    full = ["BF.INSERT full CAPACITY 1 NONSCALING ITEMS a b", "BF.ADD full c"]
+    file.write_bytes(stream(*bloom, *cuckoo, "CF.COMPACT c", *merges, *full, ["RESTORE", "r", 0, payload("ReJSON-RL", 3, b"7")]))
+    assert "WARNING" not in load(node, file)
+    assert send(node, ["DUMP b", "DUMP c", "JSON.GET d", "JSON.GET r"]) == [*dumps, b'{"a":null,"c":{"n":null},"e":{"n":null}}', b"7"]
+
+    file.write_bytes(stream(cuckoo[0], "JSON.SET d $ [1]", "JSON.NUMINCRBY d $[0,0] 1", "JSON.SET e $ [1]", "JSON.DEL e $[0]"))
+    output = load(node, file)
+    assert 'may delete, such as key "e"' in output
+    assert 'changes once, such as key "d"' in output and 'CF.LOADCHUNK, such as key "c"' in output
+    for line, reason in [
+        (f"JSON.NUMMULTBY d $ {2**62}", "JSON.NUMMULTBY"),
+        ("CF.DEL missing a", "CF.DEL"),
+        (["RESTORE", "r", 0, payload("TopK-TYPE", 0, 1)], "TopK-TYPE"),
+    ]:
+        file.write_bytes(stream("JSON.SET d $ 100", line))
+        assert reason in refusal(node, file) and reason in load(node, file, "--skip-unsupported")
+
+
+def test_the_cut_over_corrects_what_the_source_has_executed_differently(node, other, beside, tmp_path):
+    same = ["MULTI", "JSON.ARRAPPEND d $ 2", "BF.MADD b x y", "CF.ADD c x", "CF.ADD c y", "CF.DEL c x", "EXEC"]
+    send(other, ["JSON.SET d $ [1]", *same, "CF.ADD loaded x", "JSON.SET twice $ [3]", f"PEXPIREAT twice {FAR_MS}"])
+    send(other, ["SELECT 3", 'JSON.SET merged $ {"a":null}'])
+    different = ["JSON.SET twice $ [1]", "JSON.NUMINCRBY twice $[0,0] 1", f"PEXPIREAT twice {FAR_MS}", chunks(other, "CF", "loaded")[0]]
+    different += ["JSON.SET emptied $ [1]", "JSON.DEL emptied $[0]"]
+    file = rdb(tmp_path / "a.rdb", aux("ft_index0", 0), module_key(b"d", "ReJSON-RL", 3, b"[1]"))
+    with Primary(other, file, stream(*same, *different, "SELECT 3", 'JSON.MERGE merged $ {"a":null}')) as source:
+        beside.quorate("import", source.url, "--into", addr(node)).wait_says(": 0 bytes behind")
+        assert send(node, ["JSON.GET d", "JSON.GET twice", "CF.EXISTS loaded x"]) == [b"[1,2]", b"[2]", 0]
+        assert "corrected 4 documents" in quorate("import", source.url, "--into", addr(node), "--cut-over", "--samples", 1)
+    reads = [*(f"DUMP {key}" for key in ("d", "b", "c", "loaded", "twice", "emptied")), "PEXPIRETIME twice", "SELECT 3", "JSON.GET merged"]
+    assert send(node, reads) == send(other, reads)
+
+
+def test_export_and_compare(node, other, beside, tmp_path):
+    fill(other, 1)
+    plain = contents(other)
+    send(other, ['JSON.SET d $ {"a":[1,2],"b":{"x":0.1,"y":2}}', ["BF.MADD", "b", *range(300)], "CF.ADD c x", f"PEXPIREAT b {FAR_MS}"])
+    assert "WARNING: the file has 3 JSON" in quorate("export", tmp_path / "all.rdb", "--addr", addr(other))
+    load(node, tmp_path / "all.rdb")
+    reads = ["DUMP d", "DUMP b", "DUMP c", "PEXPIRETIME b"]
+    assert send(node, reads) == send(other, reads)
+    send(node, ['JSON.SET d $ {"b":{"y":2,"x":0.1},"a":[1,2]}'])
+    quorate("compare", addr(other), addr(node))
+    send(node, ["JSON.SET d $.a [2,1]", "BF.ADD b new", "CF.ADD c x"])
+    assert quorate("compare", addr(other), addr(node), ends_with=1).count("the values differ") == 3
+
+    assert "left out: 3 JSON" in quorate("export", tmp_path / "plain.rdb", "--addr", addr(other), "--skip-modules")
+    redis = beside.redis("redis72", f"dir {tmp_path}", "dbfilename plain.rdb")
+    assert contents(redis) == plain and LIBRARY.encode() in redis.call("FUNCTION", "LIST", "WITHCODE")[0]
+    quorate("compare", addr(other), addr(redis), "--skip-modules")
+    redis.call("SET", "d", 1)
+    assert ": 1 differences" in quorate("compare", addr(other), addr(redis), "--skip-modules", ends_with=1)
