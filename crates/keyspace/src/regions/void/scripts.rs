@@ -4,9 +4,11 @@ use std::collections::BTreeSet;
 
 use quorate_data::number::parse_i64;
 
+use crate::command::{Group, lookup, resolve};
 use crate::lost_writes::checks::is_unchanged;
 use crate::lost_writes::modules::execute;
 use crate::lost_writes::{SCRIPT_ARGS_MAX, SCRIPT_BYTES_MAX};
+use crate::psync::documents::slices;
 use crate::state::regions::note::Executed;
 
 /// A script whose first argument is the expiry time that its key had before the void writes, or 0. It sets `is_new` if the key is missing,
@@ -148,10 +150,12 @@ pub(super) type Write = Vec<(usize, Line)>;
 /// request of that session.
 pub(super) fn as_one_script(request: Option<(u64, &Executed)>, mut write: Write) -> Write {
     let is_call = |line: &Line, source: &[u8]| line.starts_with(&script(source, b"", [])[..2]);
-    let key_of = |(db, line): &(usize, Line)| (*db, line[if line[0] == b"EVAL" { 3 } else { 1 }].clone());
+    let key_of = |(db, line): &(usize, Line)| (*db, first_key(line));
     let is_json = |(_, line): &&(usize, Line)| {
         is_call(line, WRITE_CHECKED)
-            && parse_i64(&line[7]).is_some_and(|checks| line[8 + checks as usize].starts_with(b"JSON."))
+            && parse_i64(&line[7]).is_some_and(|checks| {
+                lookup(&line[8 + checks as usize]).is_some_and(|command| command.group == Group::Json)
+            })
     };
     let documents = BTreeSet::from_iter(write.iter().filter(is_json).map(key_of));
     // Each command has one key, so the order of different keys does not matter.
@@ -177,6 +181,11 @@ pub(super) fn as_one_script(request: Option<(u64, &Executed)>, mut write: Write)
         all.extend([*db, words.len()].map(|number| number.to_string().into_bytes()).into_iter().chain(words));
     }
     if !write.is_empty() && fits_script(&all) { vec![(write[0].0, all)] } else { write }
+}
+
+fn first_key(line: &Line) -> Option<Vec<u8>> {
+    let args = slices(line);
+    Some(line[*resolve(&args).ok()?.key_positions(&args).ok()?.first()?].clone())
 }
 
 pub(super) fn script<'a>(source: &'a [u8], key: &'a [u8], args: impl IntoIterator<Item = &'a [u8]>) -> Line {
