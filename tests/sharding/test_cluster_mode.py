@@ -180,6 +180,8 @@ def test_subscribers_of_all_primaries_get_each_notification_once(filled):
     first = filled.primaries[0]
     first.call("CONFIG", "SET", "notify-keyspace-events", "Eg")
     for node in filled.primaries:
+        # A follower publishes events when it applies them. This read waits for those of the last round.
+        call_whole(node, "EXISTS", *KEYS[:30])
         with node.connect() as part, node.connect() as whole:
             whole.call("QUORATE", "REDIRECT", "OFF")
             for c in (part, whole):
