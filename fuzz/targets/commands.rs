@@ -190,14 +190,17 @@ impl Replicas {
             let words: Vec<&[u8]> = args.iter().map(Vec::as_slice).collect();
             batch.step_command(*db, &words);
         }
-        let (_, replies) = self.apply(batch);
+        let (applied, replies) = self.apply(batch);
         let reply = value(&replies[0], &|| replies[0].escape_ascii().to_string());
+        let has = |name: &[u8]| steps.iter().any(|(_, args)| args[0].eq_ignore_ascii_case(name));
+        if has(b"atomic") && reply.as_error().is_some_and(|text| text.starts_with("EXECABORT")) {
+            return assert!(!applied.changed, "a discarded transaction has changed something: {reply:?}");
+        }
         // No other write intervened, but a watched key may have expired.
         let len = reply.as_array().map(<[Value]>::len);
         // An invalid fencing token or ONCE sequence number rejects the whole transaction.
-        let has_once = steps.iter().any(|(_, args)| args[0].eq_ignore_ascii_case(b"once"));
         let is_refused =
-            reply.as_error().is_some_and(|text| has_once || text.contains("because of: NOCLAIM"));
+            reply.as_error().is_some_and(|text| has(b"once") || text.contains("because of: NOCLAIM"));
         assert!(len == Some(steps.len()) || is_refused || watched.is_some() && reply.is_null(), "{reply:?}");
     }
 
