@@ -37,22 +37,9 @@ const fn id(mut name: &[u8], version: u16) -> u64 {
     id << 10 | version as u64
 }
 
-fn module_of(id: u64) -> Option<&'static str> {
-    match id {
-        JSON_TEXT | JSON_CBOR => Some("ReJSON"),
-        BLOOM | CUCKOO => Some("bf"),
-        _ => None,
-    }
-}
-
 /// Whether `RESTORE` reads the type and the version of an ID.
 pub fn is_supported(id: u64) -> bool {
-    module_of(id).is_some()
-}
-
-/// The module that Redis needs for a payload, if that has a supported module type.
-pub fn name_of_payload(payload: &[u8]) -> Option<&'static str> {
-    module_of(Reader::new(payload.strip_prefix(&[kind::MODULE])?, true).length()?)
+    matches!(id, JSON_TEXT | JSON_CBOR | BLOOM | CUCKOO)
 }
 
 /// Appends the type byte and a value.

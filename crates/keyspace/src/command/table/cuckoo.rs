@@ -5,6 +5,14 @@ use crate::command::types::cuckoo;
 
 const CUCKOO: Family = Family::new(Group::Cuckoo, categories!(CUCKOO), props!(OWN_KEYS_ONLY));
 
+const INSERT_ARGUMENTS: &[Argument] = &[
+    key("key", 0),
+    arg("capacity", "integer").after("CAPACITY").optional(),
+    token("nocreate", "NOCREATE").optional(),
+    token("items", "ITEMS"),
+    arg("item", "string").multiple(),
+];
+
 pub(super) static COMMANDS: &[Command] = &[
     write(CUCKOO, "cf.add", 3, flags!(WRITE DENYOOM), Effects::CUCKOO, cuckoo::add)
         .level(8)
@@ -66,13 +74,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("8.0.0")
         .complexity("O(N * L) for N items and L sub-filters")
         .summary("Adds items to a cuckoo filter, with the capacity for a new one.")
-        .arguments(&[
-            key("key", 0),
-            arg("capacity", "integer").after("CAPACITY").optional(),
-            token("nocreate", "NOCREATE").optional(),
-            token("items", "ITEMS"),
-            arg("item", "string").multiple(),
-        ]),
+        .arguments(INSERT_ARGUMENTS),
     write(CUCKOO, "cf.insertnx", -4, flags!(WRITE DENYOOM), Effects::CUCKOO_INSERT_NEW, cuckoo::insertnx)
         .level(8)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
@@ -80,13 +82,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("8.0.0")
         .complexity("O(N * L) for N items and L sub-filters")
         .summary("Adds the items that a cuckoo filter does not contain.")
-        .arguments(&[
-            key("key", 0),
-            arg("capacity", "integer").after("CAPACITY").optional(),
-            token("nocreate", "NOCREATE").optional(),
-            token("items", "ITEMS"),
-            arg("item", "string").multiple(),
-        ]),
+        .arguments(INSERT_ARGUMENTS),
     write(CUCKOO, "cf.loadchunk", 4, flags!(WRITE DENYOOM), Effects::CUCKOO_LOAD, cuckoo::loadchunk)
         .level(8)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
