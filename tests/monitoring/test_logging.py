@@ -62,9 +62,10 @@ def test_refused_commands_leave_no_password_in_the_logs(make_cluster):
         ("CONFIG", "SET", "backup-to", "s3://key:hunter2@bucket/x"),
         ("CONFIG", "SET", "origin", "o: http://user:hunter2@127.0.0.1:1/"),
         ("QUORATE", "REGION", "JOIN", "redis://user:hunter2@127.0.0.1:1"),
+        ("QUORATE", "REGION", "JOIN", "redis://127.0.0.1:1?password=hunter2"),
         ("CONFIG", "SET", "maxclients", "777"),
     ]
     with node.connect() as connection:
         connection.pipeline(commands)
     eventually(lambda: "CONFIG SET maxclients 777" in node.log(), "the commands are audited")
-    assert node.log().count("(redacted)") >= 4 and "hunter2" not in node.log() + str(node.call("SLOWLOG", "GET", -1))
+    assert node.log().count("(redacted)") >= 5 and "hunter2" not in node.log() + str(node.call("SLOWLOG", "GET", -1))

@@ -10,12 +10,14 @@
 //! |---|---|
 //! | `commands`, `errors`, `totals` | counters per command, per error prefix, and for the whole node |
 //! | `slow_log`, `latency`, `monitors` | SLOWLOG, LATENCY and MONITOR |
+//! | `audit` | the audit log, and the redaction of secrets |
 //! | `io_thread` | the counters of an I/O thread |
 //! | `jobs` | statistics and audit events of the commands that jobs execute |
 //! | `key_sampler` | hot-key sampling |
 //! | `hot_keys`, `top_keys` | the measurements of HOTKEYS |
 //! | `availability` | the cluster's outages, which are recorded in the log |
 
+mod audit;
 pub(crate) mod availability;
 mod commands;
 mod errors;
@@ -34,15 +36,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_cluster::config::{Config, is_redacted};
+use quorate_cluster::config::Config;
 use quorate_env::{Instant, clock};
-use quorate_keyspace::command::admission::{audit_line, is_audited};
 use quorate_keyspace::command::{Command, Flags};
 use quorate_keyspace::{CallContext, FinishedCommand};
 use quorate_replica::Milestone;
 
 use crate::connection::Connection;
 use crate::connection::describe::encoded_bytes;
+use audit::audit_client;
 use commands::Commands;
 use errors::Errors;
 use hot_keys::HotKeys;
@@ -50,48 +52,14 @@ use io_thread::IoThreadStats;
 use slow_log::SlowCommand;
 use totals::NodeTotals;
 
+pub use audit::audit;
+pub(crate) use audit::redacted_args;
 pub(crate) use commands::CommandStats;
 pub(crate) use latency::{Event, Latency, Sample};
 pub(crate) use monitors::Monitors;
 pub(crate) use slow_log::SlowLog;
 
-/// The arguments of a command without its passwords and the values of secret parameters.
-pub(crate) fn redacted_args<'a>(command: &Command, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
-    quorate_keyspace::command::admission::redacted_args(command, &without_logins(command, args), is_redacted)
-}
-
-/// Hides each argument of an administrative command that contains a URL with a password.
-fn without_logins<'a>(command: &Command, args: &[&'a [u8]]) -> Vec<&'a [u8]> {
-    let has_login = |arg: &[u8]| {
-        let text = String::from_utf8_lossy(arg);
-        let userinfo = text.split_once("://").and_then(|(_, rest)| rest.rsplit_once('@'));
-        userinfo
-            .is_some_and(|(userinfo, _)| userinfo.split('/').next().is_some_and(|first| first.contains(':')))
-    };
-    let shown =
-        |arg: &&'a [u8]| if is_audited(command) && has_login(arg) { &b"(redacted)"[..] } else { *arg };
-    args.iter().map(shown).collect()
-}
-
 const NS_PER_MS: u64 = 1_000_000;
-
-/// Writes a line to the audit log, whose target in `log-levels` is `quorate_audit`.
-pub fn audit(user: &[u8], client: &dyn std::fmt::Display, line: &str, outcome: &str) {
-    let user = String::from_utf8_lossy(user);
-    tracing::info!(target: "quorate_audit", %user, %client, %outcome, "{line}");
-}
-
-fn audit_client(connection: &Connection, metered: &FinishedCommand<'_>) {
-    if metered.command.only_reports.is_some_and(|only| only(metered.args)) {
-        return;
-    }
-    let args = without_logins(metered.command, metered.args);
-    // The error may quote a hidden argument.
-    let error =
-        metered.error.map(|error| if args[..] == metered.args[..] { error } else { &b"ERR (redacted)"[..] });
-    let (line, outcome) = audit_line(metered.command, &args, error, is_redacted);
-    audit(&connection.auth.user_name.borrow(), &connection.client_addr(), &line, &outcome);
-}
 
 /// The command statistics of a node, shared with its connections.
 pub(crate) struct Stats {

@@ -37,6 +37,31 @@ pub fn is_audited(command: &Command) -> bool {
 /// The arguments of a command with its secrets redacted, also if the command is malformed.
 #[must_use]
 pub fn redacted_args<'a>(command: &Command, args: &[&'a [u8]], is_secret: IsSecret) -> Vec<&'a [u8]> {
+    let mut shown = without_declared_secrets(command, args, is_secret);
+    if is_audited(command) {
+        shown.iter_mut().filter(|arg| has_url_with_secret(arg)).for_each(|arg| *arg = REDACTED);
+    }
+    shown
+}
+
+/// Whether a text has a URL with `USER:PASSWORD@`, or with a query parameter whose name suggests a secret.
+fn has_url_with_secret(text: &[u8]) -> bool {
+    const SECRET_NAMES: [&str; 6] = ["pass", "pwd", "secret", "token", "key", "sig"];
+    let is_secret = |parameter: &str| {
+        let name = parameter.split_once('=').map(|(name, _)| name.to_ascii_lowercase());
+        name.is_some_and(|name| SECRET_NAMES.iter().any(|secret| name.contains(secret)))
+    };
+    let has_login = |url: &str| {
+        let first = url.rsplit_once('@').and_then(|(userinfo, _)| userinfo.split('/').next());
+        first.is_some_and(|first| first.contains(':'))
+    };
+    let text = String::from_utf8_lossy(text);
+    let mut urls = text.split_whitespace().filter(|word| word.contains("://"));
+    text.split("://").skip(1).any(has_login) || urls.any(|url| url.split(['?', '&']).skip(1).any(is_secret))
+}
+
+/// Redacts the arguments that the command table marks as secrets. The result decides a reply during apply: see [`has_password`].
+fn without_declared_secrets<'a>(command: &Command, args: &[&'a [u8]], is_secret: IsSecret) -> Vec<&'a [u8]> {
     let (mut shown, mut command, mut at) = (args.to_vec(), command, 0);
     while let Some(offset) = offset_of_inner_line(command).filter(|offset| args.len() > at + offset) {
         at += offset;
@@ -67,6 +92,11 @@ pub fn audit_line(
 ) -> (String, String) {
     let mut words = redacted_args(command, args, is_secret);
     let mut outcome = error.map_or("done".into(), String::from_utf8_lossy).into_owned();
+    if error.is_some() && args.iter().any(|arg| has_url_with_secret(arg)) {
+        // Only the code of the error is shown, because its text may quote the URL.
+        let code_end = outcome.find(' ').unwrap_or(outcome.len());
+        outcome.replace_range(code_end.., " (redacted)");
+    }
     if command.secrets == Secrets::AclRules {
         for (at, arg) in args.iter().enumerate().skip(2) {
             let is_secret = match (at, error) {
@@ -88,7 +118,7 @@ pub fn audit_line(
 pub(super) fn has_password(command: &Command, args: &[&[u8]]) -> bool {
     match command.secrets {
         Secrets::AclRules => args[2..].iter().any(|arg| arg.iter().any(|byte| matches!(byte, b'>' | b'<'))),
-        _ => redacted_args(command, args, is_password_in_job) != args,
+        _ => without_declared_secrets(command, args, is_password_in_job) != args,
     }
 }
 
@@ -161,6 +191,31 @@ mod tests {
         for (line, expected) in cases {
             assert_eq!(shown_line(line), expected);
         }
+    }
+
+    #[test]
+    fn a_secret_is_found_in_any_url_of_a_text() {
+        for (text, expected) in [
+            ("redis://user:pw@host", true),
+            ("redis://host:6379?db=1&Password=pw", true),
+            ("o: read=http://host/a write=http://user:pw@host/b", true),
+            ("o: read=http://host/a?url=https://other/b&api_key=pw timeout=1", true),
+            ("s3://bucket/a:b@c", false),
+            ("redis://user@host:6379", false),
+            ("o: read=http://host/a?id={key} keys=a", false),
+            ("host:6379@16379", false),
+        ] {
+            assert_eq!(has_url_with_secret(text.as_bytes()), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn a_url_is_hidden_in_the_audit_log_but_is_no_password_in_a_job() {
+        let args: [&[u8]; 4] = [b"config", b"set", b"backup-to", b"s3://key:pw@bucket"];
+        let command = named(&args).unwrap();
+        let audited = audit_line(command, &args, Some(b"UNKNOWN s3://key:pw@bucket"), is_password_in_job);
+        assert_eq!(audited, ("config set backup-to (redacted)".into(), "UNKNOWN (redacted)".into()));
+        assert!(!has_password(command, &args));
     }
 
     #[test]
