@@ -58,3 +58,16 @@ def test_an_aclfile_on_the_command_line_is_the_only_source_of_its_users(make_clu
     node.call("CONFIG", "SET", "maxclients", 777)
     node.call("CONFIG", "REWRITE")
     assert "maxclients 777" in file.read_text() and re.findall(r"^user (\w+)", file.read_text(), re.M) == ["kept"]
+    assert f"aclfile {overridden}\n" in file.read_text()
+
+
+@pytest.mark.parametrize(
+    ("name", "lines"), [("quorate.conf", ["requirepass first", "user app on +get"]), ("quorate.toml", ['requirepass = "first"', 'user = ["app on +get"]'])]
+)
+def test_config_rewrite_preserves_the_lines_that_an_aclfile_overrides(make_cluster, tmp_path, name, lines):
+    (users := tmp_path / "users.acl").write_text("user app on >secret\nuser default on nopass ~* &* +@all\n")
+    (file := tmp_path / name).write_text("\n".join(lines) + "\n")
+    node = make_cluster().add("--config", str(file), "--set", f"aclfile={users}")
+    eventually(lambda: node.call("ACL", "SETUSER", "added", "on"), "the node serves")
+    node.call("CONFIG", "REWRITE")
+    assert all(text in file.read_text() for text in (lines[0], "app on +get", "added on"))

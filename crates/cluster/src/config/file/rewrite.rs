@@ -32,6 +32,25 @@ struct Edits {
     values: Vec<(&'static Parameter, String)>,
     /// The lines of all users, without the word `user`. They replace all users and passwords in the file.
     users: Option<Vec<String>>,
+    /// The users of an `aclfile` that was named outside the file. The lines that it overrides are preserved.
+    external_users: Option<Vec<Vec<u8>>>,
+}
+
+impl Edits {
+    fn is_external(&self, user: &str) -> bool {
+        self.external_users.iter().flatten().any(|name| name == user.as_bytes())
+    }
+
+    /// Whether `users` replaces a directive. `argument` is its first argument.
+    fn replaces(&self, name: &str, argument: &str) -> bool {
+        self.users.is_some()
+            && match name {
+                redis::USER => !self.is_external(argument),
+                PASSWORD => !self.is_external("default"),
+                "aclfile" => self.external_users.is_none(),
+                _ => false,
+            }
+    }
 }
 
 /// Returns the file's text updated to the running values, or `None` if it is up to date. Parameters that need a restart are left unchanged.
@@ -54,7 +73,8 @@ pub fn rewrite(
     };
     let in_file = read(bytes)?;
     let users = users(&in_file, running.users, external_users.as_deref().unwrap_or_default());
-    let changed = Edits { values: differing(&in_file, running.config), users };
+    let changed =
+        Edits { values: differing(&in_file, running.config), users, external_users: external_users.clone() };
     if changed.values.is_empty() && changed.users.is_none() {
         return Ok(None);
     }
@@ -65,7 +85,7 @@ pub fn rewrite(
     let mut new = write(&old, &changed, false)?;
     // A later `include` may override a line that was updated in place. Such values move to the end of the file.
     let in_file = read(new.as_bytes())?;
-    let missed = Edits { values: differing(&in_file, running.config), users: None };
+    let missed = Edits { values: differing(&in_file, running.config), ..Edits::default() };
     if !missed.values.is_empty() {
         new = write(&new, &missed, true)?;
     }
@@ -116,15 +136,15 @@ fn rewrite_redis(old: &str, changed: &Edits, at_end: bool) -> Result<String, Fil
     let mut users = changed.users.as_deref();
     let mut lines: Vec<String> = Vec::new();
     for line in old.lines() {
-        let name = match line.trim_start() {
-            comment if comment.starts_with('#') => String::new(),
-            line => words::split(line).ok().and_then(|words| words.into_iter().next()).unwrap_or_default(),
+        let words = match line.trim_start() {
+            comment if comment.starts_with('#') => Vec::new(),
+            line => words::split(line).unwrap_or_default(),
         };
-        let name = name.to_ascii_lowercase();
-        let speaks_of_users = [redis::USER, "aclfile", PASSWORD].contains(&&*name);
+        let word = |at: usize| words.get(at).map_or("", String::as_str);
+        let name = word(0).to_ascii_lowercase();
         let known = foreign::position_of(&name).map(|at| PARAMETERS[at].name);
         match values.iter_mut().find(|(parameter, _)| Some(parameter.name) == known) {
-            _ if speaks_of_users && changed.users.is_some() => {
+            _ if changed.replaces(&name, word(1)) => {
                 lines
                     .extend(users.take().into_iter().flatten().map(|user| format!("{} {user}", redis::USER)));
             }
@@ -180,7 +200,13 @@ fn rewrite_toml(old: &str, changed: &Edits, _at_end: bool) -> Result<String, Fil
         put(&mut document, &key, new);
     }
     if let Some(users) = &changed.users {
-        remove(&mut document, PASSWORD);
+        if changed.replaces(PASSWORD, "") {
+            remove(&mut document, PASSWORD);
+        }
+        let old = document.get(redis::USER).and_then(Item::as_array).into_iter().flatten();
+        let is_kept = |line: &&str| changed.is_external(line.split_whitespace().next().unwrap_or_default());
+        let kept = old.filter_map(Value::as_str).filter(is_kept).map(str::to_owned);
+        let users: Vec<String> = kept.chain(users.iter().cloned()).collect();
         match users.is_empty() {
             true => remove(&mut document, redis::USER),
             false => put(&mut document, redis::USER, Value::Array(users.iter().collect::<Array>())),
