@@ -244,10 +244,17 @@ def test_a_bulk_load_is_refused_before_its_index_exceeds_the_margin(make_cluster
     assert found(node) == stored(node)
 
 
-@pytest.mark.parametrize("case", ["allkeys-lru", "volatile-lru", "overwrite"])
-def test_writes_wait_for_an_index_that_would_exceed_maxmemory(make_cluster, case):
+@pytest.mark.parametrize(
+    ("case", "shards", "bug"),
+    [("allkeys-lru", 1, ""), ("allkeys-lru", 4, ""), ("volatile-lru", 1, ""), ("overwrite", 1, ""), ("overwrite", 4, ""), ("overwrite", 1, "WritesOutrunIndex")],
+)
+def test_writes_wait_for_an_index_that_would_exceed_maxmemory(make_cluster, case, shards, bug):
     policy = "noeviction" if case == "overwrite" else case
-    node = make_cluster(["shards=1", "maxmemory=20mb", "write-timeout=240000", f"maxmemory-policy={policy}"]).start(1).nodes[0]
+    cluster = make_cluster([f"shards={shards}", "shard-logs=separate", "maxmemory=20mb", "write-timeout=240000", f"maxmemory-policy={policy}"])
+    cluster.environment = {"QUORATE_INJECT_BUG": bug} if bug else {}
+    node = cluster.start(1).nodes[0]
+    if bug and "BREAKS ITS PROMISES" not in node.log():
+        pytest.skip("this build has no injected bugs")
     node.call("FT.CREATE", "index", "PREFIX", 1, "d:", "SCHEMA", "text", "TEXT", "NOSTEM")
     node.call("SET", "volatile", 1, "EX", 3600)
     # The index needs ten times the size of such a document, so about 100 fit.
@@ -260,7 +267,8 @@ def test_writes_wait_for_an_index_that_would_exceed_maxmemory(make_cluster, case
         for first in range(20, 500, 30):
             connection.pipeline(writes[first : first + 30])
     eventually(lambda: found(node) == stored(node), "the index has caught up")
-    assert 10 << 20 < used(node) < 36 << 20
+    is_near_limit = 10 << 20 < used(node) < 36 << 20
+    assert (is_near_limit, counter(node, "write_stalls") > 0) == (not bug, not bug), used(node)
 
 
 def test_a_write_stall_drops_no_command_of_a_client_that_has_closed_its_side(make_cluster):

@@ -670,6 +670,8 @@ ProxyRepeatsWrites,
     DropKeepsDocuments,
     /// `FT.DROPINDEX DD` deletes keys that have changed since it listed them.
     DropDeletesChangedKeys,
+    /// Near `maxmemory`, writes of documents do not wait for an index that is behind.
+    WritesOutrunIndex,
     /// Any user can read a search cursor.
     CursorIgnoresOwner,
     /// Search results that tie are ordered by the node's document IDs.

@@ -101,6 +101,11 @@ pub(super) fn encode(
         ("search_queries", "Searches executed on this node", counters.queries),
         ("search_timeouts", "Searches that exceeded their timeout", counters.timeouts),
         ("search_refused_while_loading", "Searches that failed with LOADING", counters.refused_while_loading),
+        (
+            "search_write_stalls",
+            "Write stalls that this node started because a search index was behind near maxmemory",
+            counters.write_stalls,
+        ),
         ("search_rebuilds", "Rebuilds of search indexes", counters.rebuilds),
         ("search_faults", "Internal errors in search indexes", counters.faults),
     ] {

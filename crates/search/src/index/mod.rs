@@ -37,8 +37,6 @@ use crate::{CommandError, Held, Result, TransientMemory};
 const SMALL_VALUE_BYTES: usize = 16 << 10;
 /// With fewer bytes of documents, the fixed costs of an index would distort an estimate of its growth.
 const SAMPLE_BYTES_MIN: usize = 128 << 10;
-/// The highest estimate, for each byte of a document.
-const GROWTH_MAX: f64 = 16.0;
 
 /// What `FT.INFO` and the metrics report.
 #[derive(Clone, Debug, Default)]
@@ -64,11 +62,14 @@ pub struct Statistics {
 }
 
 impl Statistics {
+    /// The highest estimate of the size of an index, for each byte of a document. Distinct short words come close to it.
+    pub const GROWTH_MAX: usize = 16;
+
     /// An estimate of the memory that the index needs for further documents of this size.
     #[must_use]
     pub fn expected_bytes(&self, added_bytes: usize) -> usize {
         let ratio = self.memory_bytes as f64 / self.document_bytes.max(SAMPLE_BYTES_MIN) as f64;
-        (added_bytes as f64 * ratio.min(GROWTH_MAX)) as usize
+        (added_bytes as f64 * ratio.min(Self::GROWTH_MAX as f64)) as usize
     }
 }
 

@@ -125,6 +125,7 @@ fn search(cx: &Cx<'_>, out: &mut String) {
         "search_timeouts": counters.timeouts,
         "search_refused_while_loading": counters.refused_while_loading,
         "search_cursors": counters.cursors,
+        "search_write_stalls": counters.write_stalls,
         "search_rebuilds": counters.rebuilds,
         "search_faults": counters.faults,
     );

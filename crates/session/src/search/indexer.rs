@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_env::{Instant, clock};
+use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::{CommandError, Keyspace};
 use quorate_replica::Replica;
 use quorate_search::{Definition, Graphs, Index, Statistics, TransientMemory};
@@ -208,18 +209,21 @@ fn lacks_memory(node: &Node) -> bool {
 /// Whether the queued changes could take the node well above `maxmemory`. Eviction and the refusal of writes act on allocated memory, so
 /// they would come too late, and then with large errors in the estimates of what the queues will free.
 fn is_outrun(node: &Node) -> bool {
-    let (limit, unsettled) =
-        (node.config.maxmemory(), node.search.indexer.indexes.borrow().unsettled_bytes() as u64);
+    let (limit, worst_case) =
+        (node.config.maxmemory(), node.search.indexer.indexes.borrow().worst_case_bytes() as u64);
     limit > 0
-        && unsettled > margin_bytes(limit) / 16
-        && (node.process.memory)().saturating_sub(node.uncounted_memory()) + unsettled > limit
+        && worst_case > margin_bytes(limit) / 16
+        && (node.process.memory)().saturating_sub(node.uncounted_memory()) + worst_case > limit
 }
 
 /// Starts or ends a write stall. One that has lasted a quarter of `write-timeout` ends until the next slice, so that no write starves.
 fn update_write_stall(node: &Node, is_needed: bool) {
     let stall = &node.search.indexer.write_stall;
     match stall.get() {
-        None if is_needed => stall.set(Some(Instant::now() + node.config.write_timeout() / 4)),
+        None if is_needed && !is_injected(Bug::WritesOutrunIndex) => {
+            stall.set(Some(Instant::now() + node.config.write_timeout() / 4));
+            node.search.write_stalls.update(|n| n + 1);
+        }
         Some(until) if !is_needed || Instant::now() >= until => {
             stall.set(None);
             node.wake_paused();

@@ -52,6 +52,7 @@ pub(crate) struct Search {
     queries: Cell<u64>,
     timeouts: Cell<u64>,
     refused_while_loading: Cell<u64>,
+    write_stalls: Cell<u64>,
 }
 
 impl Search {
@@ -66,6 +67,7 @@ impl Search {
             queries: Cell::new(0),
             timeouts: Cell::new(0),
             refused_while_loading: Cell::new(0),
+            write_stalls: Cell::new(0),
         }
     }
 }
@@ -88,6 +90,8 @@ pub struct SearchCounters {
     pub timeouts: u64,
     /// Queries that have failed with `LOADING`.
     pub refused_while_loading: u64,
+    /// Write stalls that have started, whether or not a write arrived during them.
+    pub write_stalls: u64,
     /// Queries that are running or queued now.
     pub running: u64,
     /// Cursors that are open now.
@@ -113,6 +117,7 @@ impl Node {
             queries: search.queries.get(),
             timeouts: search.timeouts.get(),
             refused_while_loading: search.refused_while_loading.get(),
+            write_stalls: search.write_stalls.get(),
             running: search.scheduler.len() as u64,
             cursors: search.cursors.len() as u64,
             rebuilds: search.indexer.rebuilds(),

@@ -9,7 +9,7 @@ use std::time::Duration;
 use quorate_env::Instant;
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::{ChangeReader, CommandError, Coverage, Keyspace, PendingChanges};
-use quorate_search::{Definition, Index};
+use quorate_search::{Definition, Index, Statistics};
 
 use super::supervised::{Supervised, Supervisor};
 use super::{IndexStatus, SMALL_BACKLOG};
@@ -31,8 +31,6 @@ const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// Each query in a queue may keep another version of the documents. Beyond this many bytes, a new one waits for the others.
 const RETAINED_BYTES_MAX: usize = 64 << 20;
-/// The assumed size of an index for each byte of a document, where a low estimate would do harm. Distinct short words come close to it.
-const GROWTH_MAX: usize = 16;
 
 pub(super) const PAUSED: &str =
     "building a search index is paused, because memory is above maxmemory: its searches fail";
@@ -66,7 +64,7 @@ pub(super) struct DatabaseIndexes {
     /// What they will allocate for them, if no key can be evicted.
     pub(super) expected_bytes: usize,
     /// A high estimate of what the complete indexes will allocate and free for them. An overwrite counts with its whole value.
-    pub(super) unsettled_bytes: usize,
+    pub(super) worst_case_bytes: usize,
     /// Whether the scan waits for memory. Changes are still indexed, because they may free some.
     is_paused: bool,
     warned_at: Option<Instant>,
@@ -84,7 +82,7 @@ impl DatabaseIndexes {
             stepped: 0,
             retained_bytes: 0,
             expected_bytes: 0,
-            unsettled_bytes: 0,
+            worst_case_bytes: 0,
             is_paused: false,
             warned_at: None,
         };
@@ -359,7 +357,7 @@ impl DatabaseIndexes {
     }
 
     fn count_memory(&mut self, logs: &[&Keyspace]) {
-        (self.retained_bytes, self.expected_bytes, self.unsettled_bytes) = (0, 0, 0);
+        (self.retained_bytes, self.expected_bytes, self.worst_case_bytes) = (0, 0, 0);
         for (number, index) in self.indexes.iter_mut().enumerate().filter(|(_, index)| index.has_changed) {
             let counts =
                 index.call(|index| (index.statistics(), index.retained_bytes(), index.added_bytes()));
@@ -374,7 +372,7 @@ impl DatabaseIndexes {
                 .index()
                 .is_some_and(|index| index.is_complete() && !index.has_queries() && index.backlog() > 2)
             {
-                self.unsettled_bytes += GROWTH_MAX * (added + retained);
+                self.worst_case_bytes += Statistics::GROWTH_MAX * (added + retained);
             }
             self.coverage.set_document_bytes(
                 number,

@@ -169,9 +169,9 @@ impl Indexes {
         open + self.closed_bytes + self.dropped_bytes
     }
 
-    /// See [`DatabaseIndexes::unsettled_bytes`].
-    pub(super) fn unsettled_bytes(&self) -> usize {
-        self.databases.iter().map(|database| database.unsettled_bytes).sum()
+    /// See [`DatabaseIndexes::worst_case_bytes`].
+    pub(super) fn worst_case_bytes(&self) -> usize {
+        self.databases.iter().map(|database| database.worst_case_bytes).sum()
     }
 
     pub(super) fn status(&self) -> Vec<IndexStatus> {
