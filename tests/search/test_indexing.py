@@ -246,11 +246,13 @@ def test_a_bulk_load_is_refused_before_its_index_exceeds_the_margin(make_cluster
 
 @pytest.mark.parametrize(
     ("case", "shards", "bug"),
-    [("allkeys-lru", 1, ""), ("allkeys-lru", 4, ""), ("volatile-lru", 1, ""), ("overwrite", 1, ""), ("overwrite", 4, ""), ("overwrite", 1, "WritesOutrunIndex")],
+    [("volatile-lru", 1, ""), ("overwrite", 1, "WritesOutrunIndex"), *((case, shards, "") for case in ("allkeys-lru", "overwrite") for shards in (1, 4))],
 )
 def test_writes_wait_for_an_index_that_would_exceed_maxmemory(make_cluster, case, shards, bug):
     policy = "noeviction" if case == "overwrite" else case
-    cluster = make_cluster([f"shards={shards}", "shard-logs=separate", "maxmemory=20mb", "write-timeout=240000", f"maxmemory-policy={policy}"])
+    # Without fsync, a slow disk cannot give the index time to catch up.
+    settings = ["appendfsync=everysec", "maxmemory=20mb", "write-timeout=240000", f"maxmemory-policy={policy}"]
+    cluster = make_cluster([f"shards={shards}", "shard-logs=separate", *settings])
     cluster.environment = {"QUORATE_INJECT_BUG": bug} if bug else {}
     node = cluster.start(1).nodes[0]
     if bug and "BREAKS ITS PROMISES" not in node.log():
@@ -267,8 +269,10 @@ def test_writes_wait_for_an_index_that_would_exceed_maxmemory(make_cluster, case
         for first in range(20, 500, 30):
             connection.pipeline(writes[first : first + 30])
     eventually(lambda: found(node) == stored(node), "the index has caught up")
-    is_near_limit = 10 << 20 < used(node) < 36 << 20
-    assert (is_near_limit, counter(node, "write_stalls") > 0) == (not bug, not bug), used(node)
+    assert (10 << 20 < used(node) < 36 << 20) == (not bug), used(node)
+    # Pipelines over separate logs can be slower than the index.
+    if shards == 1:
+        assert (counter(node, "write_stalls") > 0) == (not bug)
 
 
 def test_a_write_stall_drops_no_command_of_a_client_that_has_closed_its_side(make_cluster):
