@@ -104,7 +104,7 @@ pub fn audit_line(
                 (_, Some(_)) => true,
                 (_, None) => matches!(arg.first(), Some(b'>' | b'<' | b'#' | b'!')),
             };
-            words[at] = if is_secret { REDACTED } else { arg };
+            words[at] = if is_secret || has_url_with_secret(arg) { REDACTED } else { arg };
         }
         if let (Some(first), Some(last)) = (outcome.find('\''), outcome.rfind('\'')) {
             outcome.replace_range(first..=last, &String::from_utf8_lossy(REDACTED));
@@ -231,6 +231,7 @@ mod tests {
             line(&["acl", "setuser", "u", "on >p'w"], Some("ERR Error in modifier 'on >p'w': Syntax error")),
             "acl setuser u (redacted): ERR Error in modifier (redacted): Syntax error"
         );
+        assert_eq!(line(&["acl", "setuser", "u", "~http://u:pw@h"], None), "acl setuser u (redacted): done");
         assert_eq!(line(&["acl", "setuser", "u >pw"], Some("ERR no")), "acl setuser (redacted): ERR no");
     }
 }
