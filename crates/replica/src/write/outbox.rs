@@ -879,7 +879,29 @@ impl Outbox {
 
 #[cfg(test)]
 mod tests {
+    use quorate_env::clock::{self, Simulated};
+    use quorate_keyspace::Element;
+
     use super::*;
+    use crate::write::blocked_clients::DiscardingClient;
+    use crate::write::parked::payload_of;
+
+    /// A command that followed another client's would be parked with it, although no lock exists whose release could resume it.
+    #[test]
+    fn a_resubmitted_pipeline_does_not_follow_the_one_before_it() {
+        let _clock = clock::install(Simulated { boot_ns: 0, wall_ms: 0 });
+        let args: &[&[u8]] = &[b"GET", b"k"];
+        let follower = Element::Command { user: 0, follows: true, db: 0, args: args.into() };
+        let mut outbox = Outbox::new(1, 1, 1 << 20);
+        for _ in 0..2 {
+            let mut run = ParkedPipeline::new(Rc::new(DiscardingClient), 0, false);
+            run.items.extend([(); 2].map(|()| ParkedItem::Write(payload_of(&follower), Vec::new())));
+            outbox.resubmit(run);
+        }
+        let payload = outbox.open.entry.finish_alone();
+        let follows: Vec<_> = batch::elements(&payload).map(|element| element.follows()).collect();
+        assert_eq!(follows, [false, true, false, true]);
+    }
 
     /// A widely used client library retries automatically after each of these errors (docs/guides/clients.md).
     const REPEATED: [&str; 7] =

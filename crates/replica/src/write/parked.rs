@@ -163,10 +163,12 @@ impl ParkedCommands {
     }
 }
 
-/// Encodes a payload with one element.
+/// Encodes a payload with one element, which follows no other. In its next batch, the element before it may belong to another client.
 pub(crate) fn payload_of(element: &Element<'_>) -> Vec<u8> {
-    let mut batch = BatchBuilder::new();
-    batch.element(element);
+    let (mut batch, mut alone) = (BatchBuilder::new(), element.clone());
+    let (Element::Command { follows, .. } | Element::Transaction { follows, .. }) = &mut alone;
+    *follows = false;
+    batch.element(&alone);
     batch.finish_alone()
 }
 
