@@ -134,3 +134,24 @@ def test_a_message_follows_that_of_a_script_which_its_log_does_not_have_yet(node
         for n in range(10):
             publisher.pipeline([("EVAL", f"redis.call('publish', 'new', {n})", 1, keys[0]), ("PUBLISH", "new", "plain")])
             assert [subscriber.receive()[2] for _ in range(2)] == [b"%d" % n, b"plain"]
+
+
+@pytest.mark.parametrize("request_of", [
+    lambda key: [("EVAL", "redis.call('set', KEYS[1], 1) return {redis.call('publish', ARGV[1], 'm')}", 1, key, "channel")],
+    lambda key: [("MULTI",), ("SET", key, 1), ("PUBLISH", "channel", "m"), ("EXEC",)],
+], ids=["script", "MULTI"])
+def test_publish_counts_its_subscribers_after_waiting_for_a_lock(nodes, keys, request_of):
+    def lock_the_keys():
+        with nodes[1].connect(timeout=120) as c:
+            for _ in range(100):
+                assert c.call("MSET", *(word for key in keys for word in (key, 0))) == "OK"
+
+    with nodes[0].connect(timeout=120) as subscriber, nodes[0].connect(timeout=120) as c, ThreadPoolExecutor(1) as pool:
+        subscriber.call("SUBSCRIBE", "channel")
+        locking, counts = pool.submit(lock_the_keys), set()
+        while not counts or not locking.done():
+            counts.add(c.pipeline(request_of(keys[0]))[-1][-1])
+            assert subscriber.receive() == [b"message", b"channel", b"m"]
+        locking.result()
+        subscriber.call("UNSUBSCRIBE")
+    assert counts == {1}

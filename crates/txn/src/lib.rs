@@ -93,7 +93,7 @@ pub async fn execute_rerouted(node: Rc<Gateway>, shard: usize, rerouted: Reroute
             node.shards.opened()[shard].resubmit(rest);
         }
         _ => {
-            let (since, Rerouted { client, payload, locals, rest }) = (rerouted.since(), rerouted);
+            let (since, Rerouted { client, payload, locals, rest, .. }) = (rerouted.since(), rerouted);
             let request = Request::new(node.clone(), client, payload, locals);
             request.start_timeout_at(since);
             execute::run(request).await;

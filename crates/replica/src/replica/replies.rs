@@ -318,7 +318,7 @@ impl Inner {
     pub(super) fn displace(&mut self, id: BlockedId, payload: Vec<u8>) {
         if let Some(client) = self.blocked.displace(id, self.keyspace.index()) {
             let mut run = ParkedPipeline::new(client, 0, false);
-            run.items.push(ParkedItem::Write(payload, Vec::new()));
+            run.items.push(ParkedItem::Write(payload, Vec::new(), None));
             self.resubmit(run);
         }
     }

@@ -174,6 +174,9 @@ impl Transaction {
     }
 }
 
+/// An internal command that applies to the next command of its entry, as a payload with one element. It is resubmitted with that command.
+pub(crate) struct Announcement(Vec<u8>);
+
 /// The commands of one entry, and the clients that wait for them.
 pub(crate) struct Batch {
     entry: BatchBuilder,
@@ -185,6 +188,8 @@ pub(crate) struct Batch {
     since: Instant,
     /// For each client with a resubmitted command in the batch: when that command was first submitted.
     resent: BTreeMap<u64, Instant>,
+    /// The announcements, by the number of the element that each applies to.
+    pub(crate) announcements: BTreeMap<usize, Announcement>,
     charged: usize,
     /// The bytes as last sent, including the term.
     pub(crate) wire: Option<Bytes>,
@@ -206,6 +211,7 @@ impl Batch {
             synced: false,
             since: Instant::now(),
             resent: BTreeMap::new(),
+            announcements: BTreeMap::new(),
             charged: 0,
             wire: None,
             seq: 0,
@@ -475,7 +481,11 @@ impl Outbox {
         self.last = None;
         for item in items {
             match item {
-                ParkedItem::Write(payload, locals) => {
+                ParkedItem::Write(payload, locals, announcement) => {
+                    if let Some(announcement) = announcement {
+                        self.charge(announcement.0.len());
+                        self.put_announcement(announcement);
+                    }
                     let follows = self.last.is_some();
                     put_again(&mut self.open.entry, &payload, follows);
                     self.last = Some(client.id());
@@ -536,8 +546,18 @@ impl Outbox {
     /// Adds an internal command that applies to the next command and shares its entry. If the outbox is full, that next command fails too.
     pub(crate) fn announce(&mut self, args: &[&[u8]]) {
         if self.reserve(bytes_of(args)).is_ok() {
-            self.open.entry.command_by(NODE_USER, 0, args);
-            self.open.items.push_back(Item::Write(Rc::new(DiscardingClient), Vec::new()));
+            let mut alone = BatchBuilder::new();
+            alone.command_by(NODE_USER, 0, args);
+            self.put_announcement(Announcement(alone.finish_alone()));
+        }
+    }
+
+    fn put_announcement(&mut self, announcement: Announcement) {
+        put_again(&mut self.open.entry, &announcement.0, false);
+        self.open.items.push_back(Item::Write(Rc::new(DiscardingClient), Vec::new()));
+        // Without shards, no command is parked.
+        if self.is_sharded {
+            self.open.announcements.insert(self.open.entry.commands(), announcement);
         }
     }
 
@@ -895,7 +915,7 @@ mod tests {
         let mut outbox = Outbox::new(1, 1, 1 << 20);
         for _ in 0..2 {
             let mut run = ParkedPipeline::new(Rc::new(DiscardingClient), 0, false);
-            run.items.extend([(); 2].map(|()| ParkedItem::Write(payload_of(&follower), Vec::new())));
+            run.items.extend([(); 2].map(|()| ParkedItem::Write(payload_of(&follower), Vec::new(), None)));
             outbox.resubmit(run);
         }
         let payload = outbox.open.entry.finish_alone();

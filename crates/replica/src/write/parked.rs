@@ -10,13 +10,13 @@ use quorate_keyspace::batch::{BatchBuilder, only_element};
 use quorate_keyspace::{Element, Keyspace};
 
 use super::blocked_clients::DiscardingClient;
-use super::outbox::LocalStep;
+use super::outbox::{Announcement, LocalStep};
 use crate::client::{Client, OrderedCallback};
 
 /// One parked item.
 pub(crate) enum ParkedItem {
     /// A command or transaction, as a payload with one element.
-    Write(Vec<u8>, Vec<LocalStep>),
+    Write(Vec<u8>, Vec<LocalStep>, Option<Announcement>),
     /// An encoded read.
     Read(Vec<u8>),
     Local(OrderedCallback),
@@ -54,6 +54,7 @@ pub struct Rerouted {
     pub payload: Vec<u8>,
     /// Its steps that only the gateway node executes.
     pub locals: Vec<LocalStep>,
+    pub(crate) announcement: Option<Announcement>,
     /// The commands pipelined behind it, which the caller resubmits afterwards.
     pub rest: ParkedPipeline,
 }
@@ -68,7 +69,7 @@ impl Rerouted {
     /// The command and the writes right behind it, as long as `accept` returns true for them.
     pub fn leading(&self, accept: impl Fn(&Element<'_>) -> bool) -> impl Iterator<Item = Element<'_>> {
         let behind = self.rest.items.iter().map_while(|item| match item {
-            ParkedItem::Write(payload, _) => Some(payload),
+            ParkedItem::Write(payload, ..) => Some(payload),
             ParkedItem::Read(_) | ParkedItem::Local(_) => None,
         });
         std::iter::once(&self.payload).chain(behind).map(|payload| only_element(payload)).take_while(accept)
@@ -84,7 +85,7 @@ impl Rerouted {
     /// Joins the command and those behind it, for submission to another shard.
     #[must_use]
     pub fn into_pipeline(mut self) -> ParkedPipeline {
-        self.rest.items.insert(0, ParkedItem::Write(self.payload, self.locals));
+        self.rest.items.insert(0, ParkedItem::Write(self.payload, self.locals, self.announcement));
         self.rest
     }
 }
@@ -108,7 +109,7 @@ impl PipelinesByClient {
 
     pub(crate) fn write(&mut self, client: Rc<dyn Client>, element: &Element<'_>, locals: Vec<LocalStep>) {
         let run = self.of(client.id());
-        run.items.push(ParkedItem::Write(payload_of(element), locals));
+        run.items.push(ParkedItem::Write(payload_of(element), locals, None));
         run.client = client;
     }
 
@@ -138,7 +139,7 @@ impl ParkedCommands {
 
     /// Takes the commands whose locks have been released.
     pub(crate) fn take_released(&mut self, keyspace: &Keyspace) -> Vec<ParkedPipeline> {
-        let is_held = |first: &ParkedItem| matches!(first, ParkedItem::Write(payload, _) if keyspace.would_conflict(&only_element(payload)));
+        let is_held = |first: &ParkedItem| matches!(first, ParkedItem::Write(payload, ..) if keyspace.would_conflict(&only_element(payload)));
         let releases = keyspace.lock_releases();
         self.0
             .extract_if(.., |run| {

@@ -125,7 +125,7 @@ impl<'a> GatewayHost<'a> {
     }
 
     /// Parks the current command, which did not run.
-    fn park(&mut self, element: &Element<'_>, is_rerouted: bool) {
+    fn park(&mut self, n: usize, element: &Element<'_>, is_rerouted: bool) {
         let Some(batch) = &mut self.batch else { return };
         let item = batch.items.front_mut();
         let Some(Item::Write(client, locals)) = item.map(|item| std::mem::replace(item, Item::Blocked))
@@ -145,7 +145,7 @@ impl<'a> GatewayHost<'a> {
             self.parked.push(run);
         }
         let run = self.parked.last_mut().expect("just made");
-        run.items.push(ParkedItem::Write(payload_of(element), locals));
+        run.items.push(ParkedItem::Write(payload_of(element), locals, batch.announcements.remove(&n)));
     }
 
     /// Executes the reads and callbacks before the next write.
@@ -249,12 +249,12 @@ impl Host for GatewayHost<'_> {
         }
     }
 
-    fn lock_conflict(&mut self, _n: usize, element: &Element<'_>) {
-        self.park(element, false);
+    fn lock_conflict(&mut self, n: usize, element: &Element<'_>) {
+        self.park(n, element, false);
     }
 
-    fn rerouted(&mut self, _n: usize, element: &Element<'_>) {
-        self.park(element, true);
+    fn rerouted(&mut self, n: usize, element: &Element<'_>) {
+        self.park(n, element, true);
     }
 
     fn reply_to_blocked(&mut self, waiter: BlockedId, run: &mut dyn FnMut(&mut Reply<'_>) -> bool) {
@@ -474,10 +474,16 @@ impl Inner {
 
     /// Hands a command that needs other shards to the rerouting callback.
     pub(super) fn reroute(&self, mut run: ParkedPipeline) {
-        let ParkedItem::Write(payload, locals) = run.items.remove(0) else {
+        let ParkedItem::Write(payload, locals, announcement) = run.items.remove(0) else {
             unreachable!("a rerouted run starts with a write")
         };
-        (self.options.on_rerouted)(Rerouted { client: run.client.clone(), payload, locals, rest: run });
+        (self.options.on_rerouted)(Rerouted {
+            client: run.client.clone(),
+            payload,
+            locals,
+            announcement,
+            rest: run,
+        });
     }
 
     /// Reports the new state, and changes of the replicated settings and of the users.

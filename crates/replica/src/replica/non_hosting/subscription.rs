@@ -213,7 +213,7 @@ impl Replica {
 
     /// Parks commands that hit a lock, and resubmits them once it is released.
     async fn park_until_unlocked(self, run: ParkedPipeline) {
-        let Some(ParkedItem::Write(payload, _)) = run.items.first() else {
+        let Some(ParkedItem::Write(payload, ..)) = run.items.first() else {
             unreachable!("a parked run starts with a write")
         };
         let (payload, mut pause) = (Bytes::copy_from_slice(payload), RETRY_BACKOFF.0);
