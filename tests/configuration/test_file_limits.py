@@ -62,7 +62,12 @@ def test_an_aclfile_on_the_command_line_is_the_only_source_of_its_users(make_clu
 
 
 @pytest.mark.parametrize(
-    ("name", "lines"), [("quorate.conf", ["requirepass first", "user app on +get"]), ("quorate.toml", ['requirepass = "first"', 'user = ["app on +get"]'])]
+    ("name", "lines"),
+    [
+        ("quorate.conf", ["requirepass first", "user app on +get"]),
+        ("quorate.toml", ['requirepass = "first"', 'user = ["app on +get"]']),
+        ("quorate.toml", ['requirepass = "first"', 'user = "app on +get"']),
+    ],
 )
 def test_config_rewrite_preserves_the_lines_that_an_aclfile_overrides(make_cluster, tmp_path, name, lines):
     (users := tmp_path / "users.acl").write_text("user app on >secret\nuser default on nopass ~* &* +@all\n")

@@ -203,9 +203,10 @@ fn rewrite_toml(old: &str, changed: &Edits, _at_end: bool) -> Result<String, Fil
         if changed.replaces(PASSWORD, "") {
             remove(&mut document, PASSWORD);
         }
-        let old = document.get(redis::USER).and_then(Item::as_array).into_iter().flatten();
+        let old = document.get(redis::USER);
+        let listed = old.and_then(Item::as_array).into_iter().flatten().filter_map(Value::as_str);
         let is_kept = |line: &&str| changed.is_external(line.split_whitespace().next().unwrap_or_default());
-        let kept = old.filter_map(Value::as_str).filter(is_kept).map(str::to_owned);
+        let kept = listed.chain(old.and_then(Item::as_str)).filter(is_kept).map(str::to_owned);
         let users: Vec<String> = kept.chain(users.iter().cloned()).collect();
         match users.is_empty() {
             true => remove(&mut document, redis::USER),

@@ -38,7 +38,7 @@ pub fn is_audited(command: &Command) -> bool {
 #[must_use]
 pub fn redacted_args<'a>(command: &Command, args: &[&'a [u8]], is_secret: IsSecret) -> Vec<&'a [u8]> {
     let mut shown = without_declared_secrets(command, args, is_secret);
-    if is_audited(command) {
+    if is_audited(command) || is_audited(innermost(command, args).0) {
         shown.iter_mut().filter(|arg| has_url_with_secret(arg)).for_each(|arg| *arg = REDACTED);
     }
     shown
@@ -51,25 +51,29 @@ fn has_url_with_secret(text: &[u8]) -> bool {
         let name = parameter.split_once('=').map(|(name, _)| name.to_ascii_lowercase());
         name.is_some_and(|name| SECRET_NAMES.iter().any(|secret| name.contains(secret)))
     };
-    let has_login = |url: &str| {
-        let first = url.rsplit_once('@').and_then(|(userinfo, _)| userinfo.split('/').next());
-        first.is_some_and(|first| first.contains(':'))
-    };
+    let has_login = |url: &str| url.split('/').next().is_some_and(|first| first.contains(':'));
     let text = String::from_utf8_lossy(text);
     let mut urls = text.split_whitespace().filter(|word| word.contains("://"));
-    text.split("://").skip(1).any(has_login) || urls.any(|url| url.split(['?', '&']).skip(1).any(is_secret))
+    text.rsplit_once('@').is_some_and(|(before, _)| before.split("://").skip(1).any(has_login))
+        || urls.any(|url| url.split(['?', '&']).skip(1).any(is_secret))
 }
 
 /// Redacts the arguments that the command table marks as secrets. The result decides a reply during apply: see [`has_password`].
 fn without_declared_secrets<'a>(command: &Command, args: &[&'a [u8]], is_secret: IsSecret) -> Vec<&'a [u8]> {
-    let (mut shown, mut command, mut at) = (args.to_vec(), command, 0);
+    let (mut shown, (command, at)) = (args.to_vec(), innermost(command, args));
+    redact(command, &mut shown[at..], is_secret);
+    shown
+}
+
+/// The most deeply nested command of a command line, and the index at which it starts.
+fn innermost<'c>(mut command: &'c Command, args: &[&[u8]]) -> (&'c Command, usize) {
+    let mut at = 0;
     while let Some(offset) = offset_of_inner_line(command).filter(|offset| args.len() > at + offset) {
         at += offset;
         let Some(inner) = named(&args[at..]) else { break };
         command = inner;
     }
-    redact(command, &mut shown[at..], is_secret);
-    shown
+    (command, at)
 }
 
 /// The index at which the nested command line starts, for a command that takes one.
@@ -185,6 +189,7 @@ mod tests {
             ),
             ("acl dryrun u acl dryrun", "acl dryrun u acl dryrun"),
             ("once 1 2 acl setuser u >pw", "once 1 2 acl setuser (redacted) (redacted)"),
+            ("acl dryrun u config set origin s3://k:pw@b", "acl dryrun u config set origin (redacted)"),
             ("command getkeys auth pw", "command getkeys auth (redacted)"),
             ("config set maxmemory requirepass pw x", "config set maxmemory requirepass (redacted) x"),
         ];
@@ -200,6 +205,7 @@ mod tests {
             ("redis://host:6379?db=1&Password=pw", true),
             ("o: read=http://host/a write=http://user:pw@host/b", true),
             ("o: read=http://host/a?url=https://other/b&api_key=pw timeout=1", true),
+            ("s3://key:a://b@bucket", true),
             ("s3://bucket/a:b@c", false),
             ("redis://user@host:6379", false),
             ("o: read=http://host/a?id={key} keys=a", false),
