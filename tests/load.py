@@ -65,6 +65,7 @@ class Load:
         self.gap, self.value = gap, value
         self.selector = selectors.DefaultSelector()
         self.ending = threading.Event()
+        self.is_paused = False
         self.failure = None
         self.thread = threading.Thread(target=self._guarded, daemon=True)
 
@@ -109,7 +110,7 @@ class Load:
             now = time.monotonic()
             wake = now + 0.05
             for writer in self.writers:
-                if writer.waiting:
+                if writer.waiting or self.is_paused:
                     continue
                 if now >= writer.next_at:
                     if writer.sock is None:

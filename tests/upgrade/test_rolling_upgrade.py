@@ -108,13 +108,24 @@ class Mixture:
         for node in self.cluster.nodes:
             send(node, node.number, f"{self.step} {node.number}", COMMANDS)
 
+    @contextlib.contextmanager
+    def clients_paused(self):
+        clients = ([self.load] if self.load else []) + (self.workers.workers if self.workers else [])
+        for client in clients:
+            client.is_paused = True
+        yield
+        for client in clients:
+            client.is_paused = False
+
     def compare(self):
-        self.cluster.wait_caught_up()
-        self.cluster.assert_digests_equal()
-        seen = {}
-        for node in self.cluster.nodes:
-            index, digest = node.full_digest()
-            seen.setdefault(index, set()).add(digest)
+        """Digests are comparable only at one index, and under load a slow node never has that of the others."""
+        with self.clients_paused():
+            self.cluster.wait_caught_up()
+            self.cluster.assert_digests_equal()
+            seen = {}
+            for node in self.cluster.nodes:
+                index, digest = node.full_digest()
+                seen.setdefault(index, set()).add(digest)
         assert all(len(digests) == 1 for digests in seen.values()), seen
 
 

@@ -21,12 +21,14 @@ class Worker(threading.Thread):
         self.node, self.ending, self.prefix = node, ending, f"worker{node.number}:"
         self.session, self.numbers = node.call("ONCE"), itertools.count(1)
         self.rounds, self.token, self.failure = 0, 0, None
+        self.is_paused = False
 
     def run(self):
         try:
             while not self.ending.wait(0.05):
-                self.work()
-                self.rounds += 1
+                if not self.is_paused:
+                    self.work()
+                    self.rounds += 1
         except Exception as error:
             self.failure = error
 
