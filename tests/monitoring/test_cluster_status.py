@@ -54,7 +54,8 @@ def test_a_shard_without_a_quorum_counts_everywhere(make_cluster):
     for other in cluster.nodes:
         other.cont()
     eventually(lambda: tool("status", node)[0] == 0, "the cluster serves")
-    eventually(lambda: json.loads(tool("status", node, "--json")[1])["downtime"][0]["down_ms"] >= 2000, "the outage of the shard is counted")
+    # The list is empty while no node is ready, as during another election.
+    eventually(lambda: any(window["down_ms"] >= 2000 for window in json.loads(tool("status", node, "--json")[1])["downtime"]), "the outage is counted")
 
 
 @pytest.mark.slow_elections

@@ -108,7 +108,7 @@ def test_a_connection_in_a_snapshot_stays_at_its_node(make_cluster, start_proxy)
 
 
 def test_every_home_is_a_master(make_cluster, start_proxy):
-    cluster = make_cluster(["shards=2"]).start(3)
+    cluster = make_cluster(["shards=2", "shard-logs=separate"]).start(3)
     proxy = start_proxy(cluster.nodes[0].port).wait_fit(cluster.nodes)
     with proxy.connect() as a, proxy.connect() as b, proxy.connect() as c:
         assert len({home(cluster, each.call("CLIENT", "ID")) for each in (a, b, c)}) > 1
