@@ -174,7 +174,8 @@ impl Transaction {
     }
 }
 
-/// An internal command that applies to the next command of its entry, as a payload with one element. It is resubmitted with that command.
+/// An internal command for the next command of its entry, as a payload with one element. It is resubmitted with that command, and stays in
+/// effect until the next announcement or the end of the entry.
 pub(crate) struct Announcement(Vec<u8>);
 
 /// The commands of one entry, and the clients that wait for them.

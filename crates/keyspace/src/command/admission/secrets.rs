@@ -38,8 +38,9 @@ pub fn is_audited(command: &Command) -> bool {
 #[must_use]
 pub fn redacted_args<'a>(command: &Command, args: &[&'a [u8]], is_secret: IsSecret) -> Vec<&'a [u8]> {
     let mut shown = without_declared_secrets(command, args, is_secret);
-    if is_audited(command) || is_audited(innermost(command, args).0) {
-        shown.iter_mut().filter(|arg| has_url_with_secret(arg)).for_each(|arg| *arg = REDACTED);
+    let (audited, at) = if is_audited(command) { (command, 0) } else { innermost(command, args) };
+    if is_audited(audited) {
+        shown[at..].iter_mut().filter(|arg| has_url_with_secret(arg)).for_each(|arg| *arg = REDACTED);
     }
     shown
 }
@@ -190,6 +191,7 @@ mod tests {
             ("acl dryrun u acl dryrun", "acl dryrun u acl dryrun"),
             ("once 1 2 acl setuser u >pw", "once 1 2 acl setuser (redacted) (redacted)"),
             ("acl dryrun u config set origin s3://k:pw@b", "acl dryrun u config set origin (redacted)"),
+            ("acl dryrun http://idp?key=1 flushall", "acl dryrun http://idp?key=1 flushall"),
             ("command getkeys auth pw", "command getkeys auth (redacted)"),
             ("config set maxmemory requirepass pw x", "config set maxmemory requirepass (redacted) x"),
         ];
