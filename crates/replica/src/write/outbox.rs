@@ -484,8 +484,7 @@ impl Outbox {
             match item {
                 ParkedItem::Write(payload, locals, announcement) => {
                     if let Some(announcement) = announcement {
-                        self.charge(announcement.0.len());
-                        self.put_announcement(announcement);
+                        self.announce_again(announcement);
                     }
                     let follows = self.last.is_some();
                     put_again(&mut self.open.entry, &payload, follows);
@@ -546,20 +545,25 @@ impl Outbox {
 
     /// Adds an internal command that applies to the next command and shares its entry. If the outbox is full, that next command fails too.
     pub(crate) fn announce(&mut self, args: &[&[u8]]) {
-        if self.reserve(bytes_of(args)).is_ok() {
+        if self.reserve(bytes_of(args)).is_err() {
+            return;
+        }
+        self.open.entry.command_by(NODE_USER, 0, args);
+        self.open.items.push_back(Item::Write(Rc::new(DiscardingClient), Vec::new()));
+        // With one log, no command is parked.
+        if self.is_sharded {
             let mut alone = BatchBuilder::new();
             alone.command_by(NODE_USER, 0, args);
-            self.put_announcement(Announcement(alone.finish_alone()));
+            self.open.announcements.insert(self.open.entry.commands(), Announcement(alone.finish_alone()));
         }
     }
 
-    fn put_announcement(&mut self, announcement: Announcement) {
+    /// Adds the announcement of a resubmitted command.
+    fn announce_again(&mut self, announcement: Announcement) {
+        self.charge(announcement.0.len());
         put_again(&mut self.open.entry, &announcement.0, false);
         self.open.items.push_back(Item::Write(Rc::new(DiscardingClient), Vec::new()));
-        // Without shards, no command is parked.
-        if self.is_sharded {
-            self.open.announcements.insert(self.open.entry.commands(), announcement);
-        }
+        self.open.announcements.insert(self.open.entry.commands(), announcement);
     }
 
     /// Reserves capacity for a large command that gets its own batch. Returns the bytes charged.
