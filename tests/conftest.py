@@ -12,7 +12,7 @@ from application import Application
 
 sys.path.insert(0, str(Path(__file__).parent))
 
-from cluster import NO_FAILOVER, REPOSITORY, SHARD_LOGS, SLOW_ELECTIONS, Cluster  # noqa: E402
+from cluster import ENVIRONMENT, LOGS, NO_FAILOVER, REPOSITORY, SHARD_LOGS, SLOW_ELECTIONS, Cluster  # noqa: E402
 
 LOG_TAIL_CHARACTERS = 6_000
 FIGURES = "figures"
@@ -31,6 +31,16 @@ def pytest_addoption(parser):
 def pytest_runtest_setup(item):
     if SHARD_LOGS != "separate" and item.get_closest_marker("separate_logs"):
         pytest.skip("needs separate logs: `make sharded-separate` runs it")
+
+
+@pytest.fixture(autouse=True)
+def shared_log(request):
+    """Gives the shards of a test with this mark one log, also in the clusters that `quorate torture` and `quorate demo` start."""
+    with pytest.MonkeyPatch.context() as patch:
+        if LOGS > 1 and request.node.get_closest_marker("shared_log"):
+            patch.setitem(ENVIRONMENT, "QUORATE_SHARD_LOGS", "shared")
+            patch.setenv("QUORATE_SHARD_LOGS", "shared")
+        yield
 
 
 @pytest.fixture(scope="session")

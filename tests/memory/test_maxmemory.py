@@ -263,14 +263,14 @@ def test_eviction_tells_who_watches(cluster):
 
 
 def test_who_reads_behind_a_jump_over_the_limit_finds_room_made(make_cluster):
-    """As in Redis, where a command evicts what the one before it made too much."""
+    """As in Redis, where a command evicts what the one before it made too much. The hash tag keeps both keys in one log."""
     node = make_cluster().start(1).nodes[0]
     for n in range(10):
         limit(node, MB, "volatile-random")
         with node.connect() as connection:
-            connection.call("SET", f"short-lived:{n}", "v", "EX", 1000)
-            connection.call("SETBIT", f"large:{n}", 32 * MB, 1)
-            assert connection.call("EXISTS", f"short-lived:{n}") == 0
+            connection.call("SET", f"short-lived:{{{n}}}", "v", "EX", 1000)
+            connection.call("SETBIT", f"large:{{{n}}}", 32 * MB, 1)
+            assert connection.call("EXISTS", f"short-lived:{{{n}}}") == 0
         node.call("CONFIG", "SET", "maxmemory", 0)
 
 

@@ -3,7 +3,7 @@
 import threading
 import time
 
-from cluster import eventually
+from cluster import SHARDS, eventually
 from resp_client import ErrorReply
 
 
@@ -138,6 +138,8 @@ def test_readonly_reads_are_answered_without_a_majority_and_others_are_not(clust
     other.kill()  # first, or its vote may elect the follower
     leader.kill()
     time.sleep(0.5)  # if it leads the shard of the key, its lease ends
+    if SHARDS > 1:
+        eventually(lambda: readonly.call("GET", "k"), "the advertised replica of the key has noticed that it has no majority")
     assert readonly.call("GET", "k") == b"v"
     strict.send("GET", "k")
     strict.sock.settimeout(10)

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import pytest
-from cluster import PATIENCE, binary, eventually
+from cluster import LOGS, PATIENCE, binary, eventually
 
 KEYS = 200
 SMALL_LOG = ["segment-size=1mb", "log-keep-size=0"]
@@ -60,10 +60,10 @@ def assert_whole(cluster, count=KEYS):
 
 @pytest.fixture
 def small(make_cluster):
-    """Three nodes with small segments, each with `KEYS` keys of 20 kB."""
+    """Three nodes with small segments, each with about 4 MB in every log."""
     cluster = make_cluster(SMALL_LOG)
     cluster.start(3)
-    fill(cluster.leader(), size=20_000)
+    fill(cluster.leader(), size=20_000 * LOGS)
     cluster.wait_caught_up()
     return cluster
 
@@ -112,8 +112,8 @@ def test_all_nodes_are_damaged_in_different_places(small):
     flip(*place_of(first, b"<20>"))
     flip(*place_of(second, b"<120>"))
     # The header of the record, which has the index and the term.
-    path, at = place_of(second, b"k:60\xa0")
-    flip(path, at - 70)
+    path, at = place_of(second, b"<60>")
+    flip(path, at - 77)
     flip(newest_snapshot(third), 100_000)
     for node in (third, second, first):
         node.launch()
@@ -184,12 +184,14 @@ def test_a_leader_that_cannot_read_what_a_follower_needs_repairs_it(make_cluster
     behind = cluster.others(leader)[0]
     behind.kill()
     # More than the log keeps in memory.
-    fill(leader, size=100_000)
+    fill(leader, size=100_000 * LOGS)
     if part == "snapshot":
         compact(leader)
         flip(newest_snapshot(leader), 100_000)
     else:
-        flip(*place_of(leader, b"<1>"))
+        # With separate logs, other nodes may lead the other shards.
+        first = next(n for n in range(1, KEYS) if leader.call("QUORATE", "SLOTS", "OF", f"k:{n}") == 0)
+        flip(*place_of(leader, b"<%d>v" % first))
     behind.restart()
     eventually(lambda: repairs(leader) == 1, "the leader has replaced the file")
     assert_whole(cluster)
@@ -253,8 +255,8 @@ def test_a_replica_that_differs_from_the_majority_is_copied_again(cluster):
     (cluster.folder / "quorate").symlink_to(binary())
     leader.call("SET", "k", "right")
     with leader.connect() as connection:
-        # Only that node accepts the invalid token.
-        connection.pipeline([("MULTI",), ("SET", "k", "wrong"), ("QACK", "queue", 1), ("EXEC",)])
+        # Only that node accepts the invalid token. Followers execute a transaction only if its keys are in one log.
+        connection.pipeline([("MULTI",), ("SET", "k", "wrong"), ("QACK", "{k}queue", 1), ("EXEC",)])
     eventually(lambda: "differed from the majority's; a snapshot was copied" in node.log(), "the node has restarted itself")
     node.wait_answers()
     assert (node.call("GET", "k"), repairs(node)) == (b"right", 1)

@@ -41,6 +41,7 @@ def restart(node):
     node.restart()
 
 
+@pytest.mark.shared_log
 def test_the_ca_and_the_secret_are_rotated_under_writes(make_cluster):
     cluster = make_cluster(["tls-cluster=yes"])
     run(steps("Clients")[0], cluster.folder)

@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from cluster import eventually
+from cluster import LOGS, eventually
 from resp_client import encode
 from test_tls import certificates, client, port_of, settings  # noqa: F401
 
@@ -38,6 +38,7 @@ def restless(make_cluster):
     return start
 
 
+@pytest.mark.shared_log
 def test_pipelines_and_large_values_go_through_moves(restless):
     node = restless()
     seeded = random.Random(7)
@@ -107,6 +108,7 @@ def test_who_does_not_read_is_closed_at_its_limit_and_by_kill(restless):
         eventually(lambda: node.info("clients")["connected_clients"] == "2", "it is gone")
 
 
+@pytest.mark.shared_log
 def test_encrypted_clients_move(restless, make_cluster, certificates):  # noqa: F811
     port = port_of(make_cluster())
     node = restless(*settings(certificates, port))
@@ -153,6 +155,7 @@ def move(node, connection, key="own"):
     eventually(is_moved, "an I/O thread executes the read")
 
 
+@pytest.mark.shared_log
 def test_reads_on_io_threads_are_counted_like_others(restless):
     node = restless("--set", "slowlog-log-slower-than=-1")
     with node.connect() as connection:
@@ -176,6 +179,7 @@ def test_reads_on_io_threads_are_counted_like_others(restless):
         assert [slow[3][0] for slow in node.call("SLOWLOG", "GET", "-1") if slow[5] == b"moved"] == [b"GET", b"STRLEN"]
 
 
+@pytest.mark.shared_log
 def test_changes_of_the_node_reach_connections_on_io_threads(restless):
     node = restless()
     node.call("ACL", "SETUSER", "limited", "on", ">secret", "~own*", "+@all")
@@ -208,6 +212,7 @@ def test_changes_of_the_node_reach_connections_on_io_threads(restless):
         assert connection.sock.recv(10) == b""
 
 
+@pytest.mark.shared_log
 def test_reads_on_io_threads_see_whole_writes_in_order_while_the_keyspace_is_copied(restless):
     node = restless()
     keys, acknowledged, is_done = [f"own{n}" for n in range(50)], [0], threading.Event()
@@ -239,6 +244,7 @@ def test_reads_on_io_threads_see_whole_writes_in_order_while_the_keyspace_is_cop
     assert int(node.info("stats")["quorate_io_thread_reads"]) > 0
 
 
+@pytest.mark.shared_log
 def test_an_io_thread_never_returns_an_expired_key(restless):
     node = restless()
     with node.connect() as connection:
@@ -249,6 +255,7 @@ def test_an_io_thread_never_returns_an_expired_key(restless):
             assert connection.call("GET", "brief") is None
 
 
+@pytest.mark.shared_log
 def test_parallel_commands_are_answered_and_counted(restless):
     node = restless()
     script = "for n = 1, 300 do redis.call('INCR', KEYS[1]) end return redis.call('LPUSH', KEYS[1], 1)"
@@ -295,7 +302,8 @@ def test_expensive_commands_use_other_cores_and_replicas_agree(make_cluster):
     for node in nodes:
         node.wait_answers()
     script = "for n = 1, 1999 do redis.call('INCR', KEYS[1]) end return redis.call('INCR', KEYS[1])"
-    keys, rounds = "abcdefgh", itertools.count(1)
+    # A pipeline over several logs is a transaction, which does not execute in parallel.
+    keys, rounds = [f"{{t}}{key}" if LOGS > 1 else key for key in "abcdefgh"], itertools.count(1)
     with nodes[0].connect(60) as connection:
 
         def count():

@@ -139,6 +139,7 @@ def test_what_cannot_be_done_is_refused_at_once(tmp_path):
         assert done.returncode != 0 and reason in done.stderr, (args, done.stderr)
 
 
+@pytest.mark.shared_log
 def test_two_regions_keep_their_promises(tmp_path):
     code, report = result(torture(tmp_path / "run", "--regions", "2", "--seconds", "15", "--clients", "12", "--seed", "1"))
     assert (code, broken(report)) == (0, set()), report["verdicts"]
@@ -147,6 +148,7 @@ def test_two_regions_keep_their_promises(tmp_path):
 
 
 @pytest.mark.extended
+@pytest.mark.shared_log
 def test_a_standby_takes_over_by_itself_between_disk_faults(tmp_path):
     if os.geteuid() != 0 or not os.access("/dev/fuse", os.W_OK):
         pytest.skip("disk faults need root and FUSE")
@@ -161,6 +163,7 @@ def test_an_arbiter_needs_two_regions(tmp_path):
     assert "--arbiter needs --regions 2" in process.communicate(timeout=60)[1] and process.returncode != 0
 
 
+@pytest.mark.shared_log
 def test_three_active_regions_keep_their_promises(tmp_path):
     code, report = result(torture(tmp_path / "run", "--regions", "3", "--nodes", "1", "--seconds", "10", "--clients", "9", "--seed", "1"))
     assert (code, broken(report)) == (0, set()), report["verdicts"]
