@@ -4,7 +4,7 @@ import time
 
 import network
 import pytest
-from cluster import eventually
+from cluster import SHARDS, eventually
 from load import Load, assert_pauses_below
 from resp_client import ErrorReply
 
@@ -92,7 +92,7 @@ def test_cut_of_the_leader(cluster, isolated, figures, long):
     assert_pauses_below(pauses, PAUSE_LIMIT_S[long])
 
 
-@pytest.mark.shared_log
+@pytest.mark.shared_log  # With separate logs, every node leads one.
 def test_a_follower_that_was_cut_off_comes_back_without_an_election(cluster, isolated):
     leader, terms = cluster.leader(), cluster.terms()
     cut = cluster.others(leader)[0]
@@ -104,6 +104,8 @@ def test_a_follower_that_was_cut_off_comes_back_without_an_election(cluster, iso
     with Load(rest, clients=6) as load:
         isolated.cut(cluster.nodes.index(cut))
         leader.call("SET", "k", "after")
+        if SHARDS > 1:
+            eventually(lambda: readonly.call("GET", "k"), "a primary of the key has noticed that it has no majority", timeout=10)
         assert readonly.call("GET", "k") == b"before", "a READONLY connection is answered by its node"
         strict.send("GET", "k")
         answer = strict.receive()

@@ -9,7 +9,7 @@ import time
 import urllib.request
 
 import pytest
-from cluster import HTTP_OFFSET, REPOSITORY, binary, eventually
+from cluster import HTTP_OFFSET, LOGS, REPOSITORY, binary, eventually
 from load import Load
 
 pytestmark = pytest.mark.slow_elections
@@ -41,7 +41,6 @@ def restart(node):
     node.restart()
 
 
-@pytest.mark.shared_log
 def test_the_ca_and_the_secret_are_rotated_under_writes(make_cluster):
     cluster = make_cluster(["tls-cluster=yes"])
     run(steps("Clients")[0], cluster.folder)
@@ -102,7 +101,8 @@ def test_the_ca_and_the_secret_are_rotated_under_writes(make_cluster):
         restarted.restart()
         restart(restarted)
         serves()
-        assert not load.errors()
+        # With separate logs, the killed node may have led one of them.
+        assert not [error for error in load.errors() if LOGS == 1 or "-UNKNOWN" not in error]
     for node in cluster.nodes:
         load.assert_kept(node)
         assert (node.folder / "cluster-secret").read_text() == (cluster.folder / "new-secret").read_text()
