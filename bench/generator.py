@@ -8,7 +8,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
 from typing import NamedTuple
@@ -60,13 +60,21 @@ class Load:
 
     def run(self, seconds: float, *ports: int, etcd: bool = False) -> Result:
         """Divides the clients among the ports. An error reply ends the program."""
-        addresses = ",".join(f"{'etcd:' if etcd else ''}127.0.0.1:{port}" for port in ports)
+        [result] = self._run([f"{'etcd:' if etcd else ''}127.0.0.1:{port}" for port in ports], seconds)
+        return result
+
+    def run_in_turns(self, seconds: float, turn_seconds: float, *ports: int) -> list[Result]:
+        """Each port gets all the clients, but only one port at a time. `seconds` is the time for all of them."""
+        load = replace(self, clients=self.clients * len(ports))
+        return load._run([f"127.0.0.1:{port}" for port in ports], seconds, turn_seconds)
+
+    def _run(self, addresses: list[str], seconds: float, turn_seconds: float = 0) -> list[Result]:
         options = [f"{name.replace('_', '-')}={int(value)}" for name, value in vars(self).items() if name != "words"]
-        argv = [build_load(), addresses, f"seconds={seconds}", *options, "--", *self.words]
+        argv = [build_load(), ",".join(addresses), f"seconds={seconds}", f"turn={turn_seconds}", *options, "--", *self.words]
         done = subprocess.run(argv, capture_output=True, text=True, timeout=seconds + TIMEOUT_SECONDS)
         if done.returncode:
             sys.exit(f"{' '.join(argv)}: {done.stderr}")
-        return Result(**json.loads(done.stdout))
+        return [Result(**json.loads(line)) for line in done.stdout.splitlines()]
 
     def run_with_cpu(self, seconds: float, servers: Sequence[Servers], *ports: int) -> tuple[Result, CpuTime]:
         """Also returns the CPU time that the servers used."""

@@ -9,6 +9,7 @@
 
 import argparse
 import random
+import shutil
 import socket
 import statistics
 import sys
@@ -16,20 +17,26 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from itertools import combinations
+from itertools import chain
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 from documents import send
 from generator import NUMBER, ROOT, Load, build_load, request
 from load import against, in_turn, row, table
-from servers import QUORATE_PORT, Servers, ask, call, command, cpu_time, info, start_quorate, workspace
+from servers import QUORATE_PORT, Servers, ask, call, command, cpu_time, info, on_own_core, start_quorate, workspace
 
 RATE_RATIO_MIN, QUERY_RATIO_MAX = 0.98, 2
 SECOND_PORT = QUORATE_PORT + 10
 DOCUMENTS, OUTSIDE_KEYS, MATCHES, QUERIES_PER_ROUND = 1_000_000, 10_000, 100, 500
 PIPELINES = (1, 16)
-# The rounds of `outside` for each of --rounds, and their length.
-SHORT_ROUNDS, SHORT_SECONDS = 30, 0.05
+# For each of the --starts of `outside`.
+WARM_SECONDS, ROUNDS_PER_START, ROUND_SECONDS = 0.3, 3, 1
+TURN_SECONDS, RESAMPLES = 0.01, 2000
+OUTSIDE_PAIRS = [("an index", "no index"), ("an index", "baseline"), ("no index", "baseline"), ("no index", "control")]
+OUTSIDE_FIGURES = ["rate", "rate per CPU time"]
+# The OUTSIDE_FIGURES of each side.
+Round = dict[str, tuple[float, float]]
 SCHEMA = "customer TAG status TAG total NUMERIC SORTABLE"
 # The query for one of the groups of 100 documents.
 QUERIES: dict[str, Callable[[int], str]] = {
@@ -86,31 +93,56 @@ def write_cost(load: Load, seconds: float, servers: Servers, port: int, has_inde
     return [result.requests / took, cpu / result.requests]
 
 
-def short_rounds(load: Load, binaries: dict[str, str]) -> list[dict[str, float]]:
-    """The rate of each side in each round. The files are in memory, because the fsync times of two equal nodes can differ by 10 %."""
-    with workspace(in_memory=True) as folder:
-        ports = {side: QUORATE_PORT + 10 * n for n, side in enumerate(RANDOM.sample(list(binaries), len(binaries)))}
-        for side, port in ports.items():
-            start(binaries[side], folder, port)
+def alternating_rounds(load: Load, binaries: dict[str, str]) -> list[Round]:
+    """Starts a node for each side, and loads them in turns. The files are in memory, because the fsync times of equal nodes can differ by 10 %."""
+    ports = {side: QUORATE_PORT + 10 * n for n, side in enumerate(RANDOM.sample(list(binaries), len(binaries)))}
+    with TemporaryDirectory() as programs, workspace(in_memory=True) as folder, ThreadPoolExecutor(len(ports)) as pool:
+        # Nodes that run the same file would keep its code in the CPU's caches for each other.
+        copies = {port: shutil.copy(binaries[side], f"{programs}/{port}") for side, port in ports.items()}
+        servers = list(pool.map(lambda port: start(copies[port], folder, port), copies))
         create_index(ports["an index"])
-        for port in ports.values():
-            load.run(4 * SHORT_SECONDS, port)
-        return [{side: load.run(SHORT_SECONDS, ports[side]).rps for side in RANDOM.sample(list(ports), len(ports))} for _ in range(SHORT_ROUNDS)]
+
+        def run(seconds: float) -> Round:
+            before = [cpu_time(each) for each in servers]
+            results = load.run_in_turns(seconds, TURN_SECONDS, *ports.values())
+            used = [cpu_time(each).since(then).total for each, then in zip(servers, before, strict=True)]
+            return {side: (result.rps, result.requests / cpu) for side, result, cpu in zip(ports, results, used, strict=True)}
+
+        with on_own_core(servers):
+            run(WARM_SECONDS)
+            return [run(ROUND_SECONDS) for _ in range(ROUNDS_PER_START)]
+
+
+def median_with_interval(starts: list[list[float]]) -> tuple[float, float, float]:
+    """The median of all rounds, and its 95 % bootstrap interval. The rounds of one start are not independent, so whole starts are resampled."""
+    medians = [statistics.median(chain(*RANDOM.choices(starts, k=len(starts)))) for _ in range(RESAMPLES)]
+    low, *_, high = statistics.quantiles(medians, n=40)
+    return statistics.median(chain(*starts)), low, high
 
 
 def measure_outside(args: argparse.Namespace, _folder: str) -> list[str]:
-    """The speed of a shared machine drifts by more than 2 %. So the rounds are short, have a random order, and each gives one ratio."""
-    binaries, misses = {"an index": args.binary, "no index": args.binary} | ({"baseline": args.baseline} if args.baseline else {}), []
-    table("Writes outside any index, 50 clients", ["command", "node with", "against"], ["ratio of the rates"])
+    """The speed of a shared machine can change by 15 % within 0.1 s, so the turns are much shorter than that.
+
+    A node could do work in the turn of another. The rate per CPU time counts that work.
+    The control is a second node without an index: its ratio shows the error of the method.
+    """
+    binaries = dict.fromkeys(["an index", "no index", "control"], args.binary) | ({"baseline": args.baseline} if args.baseline else {})
+    misses = []
+    table("Writes outside any index, 50 clients: ratios with 95 % intervals", ["command", "node with", "against"], OUTSIDE_FIGURES)
     for words in (request("set"), hset("other")):
         for pipeline in PIPELINES:
             name, load = f"{words[0]}, pipeline {pipeline}", Load(words, pipeline=pipeline, keys=OUTSIDE_KEYS)
-            rounds = [rates for _ in range(args.rounds) for rates in short_rounds(load, binaries)]
-            for side, base in combinations(binaries, 2):
-                ratio = statistics.median(rates[side] / rates[base] for rates in rounds)
-                row(name, side, base, f"{ratio:.3f}")
-                if ratio < RATE_RATIO_MIN:
-                    misses.append(f"{name}: {side} against {base} has {ratio:.3f} of the rate, and needs {RATE_RATIO_MIN}")
+            starts = [alternating_rounds(load, binaries) for _ in range(args.starts)]
+            for side, base in (pair for pair in OUTSIDE_PAIRS if pair[1] in binaries):
+                cells = []
+                for n, figure in enumerate(OUTSIDE_FIGURES):
+                    ratio, low, high = median_with_interval([[one[side][n] / one[base][n] for one in rounds] for rounds in starts])
+                    cells.append(f"{ratio:.3f} ({low:.3f} to {high:.3f})")
+                    if base == "control" and not RATE_RATIO_MIN <= ratio <= 1 / RATE_RATIO_MIN:
+                        misses.append(f"{name}: inconclusive, because equal nodes have a ratio of {ratio:.3f} in the {figure}: use more --starts")
+                    elif ratio < RATE_RATIO_MIN:
+                        misses.append(f"{name}: {side} against {base} has {ratio:.3f} of the {figure}, and needs {RATE_RATIO_MIN}")
+                row(name, side, base, *cells)
     return misses
 
 
@@ -195,7 +227,8 @@ def main() -> None:
     parser.add_argument("--binary", default=str(ROOT / "target/release/quorate"))
     parser.add_argument("--baseline", metavar="BINARY", help="a release without search, built with the same profile")
     parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS))
-    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--rounds", type=int, default=5, help="of all parts but `outside`")
+    parser.add_argument("--starts", type=int, default=30, help="of the nodes, for each load of `outside`")
     parser.add_argument("--seconds", type=float, default=1, help="of each round of `indexed`")
     parser.add_argument("--shrink", type=int, choices=[1, 10, 100], default=1, help="divides the numbers of documents")
     args = parser.parse_args()

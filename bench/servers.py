@@ -176,6 +176,20 @@ def cpu_time(*groups: Servers) -> CpuTime:
 
 
 @contextmanager
+def on_own_core(groups: list[Servers]) -> Iterator[None]:
+    """Pins running servers to one core, and this thread with its new children to the others. Linux sometimes puts client and server on one."""
+    *others, last = cores = sorted(os.sched_getaffinity(0))
+    for thread in (thread for servers in groups for thread in servers.threads()):
+        with suppress(ProcessLookupError):  # The thread has exited.
+            os.sched_setaffinity(int(thread.name), [last])
+    os.sched_setaffinity(0, others or cores)
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, cores)
+
+
+@contextmanager
 def workspace(in_memory: bool = False) -> Iterator[str]:
     """A temporary directory, in QUORATE_BENCH_DIR if that is set. All servers are stopped before it is deleted."""
     parent = IN_MEMORY if in_memory else os.environ.get("QUORATE_BENCH_DIR")

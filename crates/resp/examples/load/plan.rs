@@ -17,6 +17,8 @@ pub(crate) struct Plan {
     /// The number of requests that a client sends at once.
     pub(crate) pipeline: u64,
     pub(crate) time: Duration,
+    /// If not 0, the addresses take turns of this length, in a random order.
+    pub(crate) turn: Duration,
     /// If not 0, each pipeline ends with `WAIT n 0`.
     pub(crate) wait: u64,
     /// The offered load in requests per second, or 0 for as fast as possible.
@@ -48,6 +50,7 @@ impl Plan {
             clients: option("clients", 50.0) as u64,
             pipeline: option("pipeline", 1.0) as u64,
             time: Duration::from_secs_f64(option("seconds", 1.0)),
+            turn: Duration::from_secs_f64(option("turn", 0.0)),
             wait: option("wait", 0.0) as u64,
             rate: option("rate", 0.0),
             keys: option("keys", 100_000.0) as u64,
