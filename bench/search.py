@@ -1,7 +1,8 @@
 #!/usr/bin/env python3
 """Search indexes on one node. Figures are medians of interleaved rounds, and ratios compare within one run.
 
-  outside  SET and HSET of keys that no index covers, against a node without an index and against --baseline. Exits with 1 below 0.98.
+  outside  SET and HSET of keys that no index covers, against a node without an index and against --baseline.
+           Exits with 1 if the median rate or rate per CPU time is below 0.98, or if two equal nodes differ by 2 %.
   indexed  HSET of new keys with two tags and a number, with and without an index.
   queries  CPU time of sorted queries with 100 matches, in 100,000 and 1,000,000 documents. Exits with 1 above 2 times.
   rebuild  The backfill of 1,000,000 documents: its duration, the longest wait for a PING, and the memory of the index.
@@ -98,7 +99,7 @@ def alternating_rounds(load: Load, binaries: dict[str, str]) -> list[Round]:
     ports = {side: QUORATE_PORT + 10 * n for n, side in enumerate(RANDOM.sample(list(binaries), len(binaries)))}
     with TemporaryDirectory() as programs, workspace(in_memory=True) as folder, ThreadPoolExecutor(len(ports)) as pool:
         # Nodes that run the same file would keep its code in the CPU's caches for each other.
-        copies = {port: shutil.copy(binaries[side], f"{programs}/{port}") for side, port in ports.items()}
+        copies = {port: shutil.copy(shutil.which(binaries[side]) or binaries[side], f"{programs}/{port}") for side, port in ports.items()}
         servers = list(pool.map(lambda port: start(copies[port], folder, port), copies))
         create_index(ports["an index"])
 
@@ -232,6 +233,8 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=1, help="of each round of `indexed`")
     parser.add_argument("--shrink", type=int, choices=[1, 10, 100], default=1, help="divides the numbers of documents")
     args = parser.parse_args()
+    if args.starts < 2:
+        parser.error("an interval needs at least 2 --starts")
     build_load()  # The servers' CPU time during a build must not count.
     misses = []
     for part in args.only:

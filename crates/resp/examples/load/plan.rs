@@ -59,6 +59,9 @@ impl Plan {
             template: template(&commands),
             commands,
         };
+        if plan.rate > 0.0 && !plan.turn.is_zero() {
+            return Err("rate and turn exclude each other".into());
+        }
         given.into_keys().next().map_or(Ok(plan), |name| Err(format!("unknown option {name}")))
     }
 
