@@ -7,6 +7,7 @@ import ssl
 import subprocess
 import time
 import urllib.request
+from contextlib import contextmanager
 
 import pytest
 from cluster import HTTP_OFFSET, LOGS, REPOSITORY, binary, eventually
@@ -51,13 +52,24 @@ def test_the_ca_and_the_secret_are_rotated_under_writes(make_cluster):
         cluster.add(settings=files).wait_answers()
     cluster.wait_voters(3)
     restarted = cluster.others(cluster.leader())[0]
-    writing = cluster.others(restarted)
+    writing, checked = cluster.others(restarted), 0.0
 
     with Load(writing, clients=2, gap=0.02) as load:
 
         def serves():
             since = time.monotonic()
             eventually(lambda: load.flowing(writing, since), "writes go on")
+
+        @contextmanager
+        def killing():
+            """With separate logs, the killed node may lead one. Writes may then fail with UNKNOWN, but only until they flow again."""
+            nonlocal checked
+            assert not load.errors(since=checked)
+            yield
+            serves()
+            if LOGS > 1:
+                since, checked = checked, time.monotonic()
+                assert all("-UNKNOWN" in error for error in load.errors(since=since))
 
         create, *changes = steps("Rotating the CA")
         run(create, cluster.folder)
@@ -72,7 +84,8 @@ def test_the_ca_and_the_secret_are_rotated_under_writes(make_cluster):
                 eventually(lambda node=node, loads=loads: node.log().count("loaded the TLS files") > loads, "the files are loaded")
                 # New handshakes, while the nodes are at different steps.
                 if node is cluster.nodes[1]:
-                    restart(restarted)
+                    with killing():
+                        restart(restarted)
                 # A client with the same CA file.
                 context = ssl.create_default_context(cafile=home / "tls/ca.crt")
                 urllib.request.urlopen(f"https://127.0.0.1:{node.port + HTTP_OFFSET}/health/live", context=context).close()
@@ -95,14 +108,13 @@ def test_the_ca_and_the_secret_are_rotated_under_writes(make_cluster):
             eventually(lambda node=node: ROTATING not in warnings(node), f"{node} has only the new secret")
             serves()
         # It starts with both secrets, and then with a rotation that was completed while it was down. Its option names the old secret.
-        restart(restarted)
-        restarted.kill()
-        run(retire, cluster.folder, restarted)
-        restarted.restart()
-        restart(restarted)
-        serves()
-        # With separate logs, the killed node may have led one of them.
-        assert not [error for error in load.errors() if LOGS == 1 or "-UNKNOWN" not in error]
+        with killing():
+            restart(restarted)
+            restarted.kill()
+            run(retire, cluster.folder, restarted)
+            restarted.restart()
+            restart(restarted)
+        assert not load.errors(since=checked)
     for node in cluster.nodes:
         load.assert_kept(node)
         assert (node.folder / "cluster-secret").read_text() == (cluster.folder / "new-secret").read_text()
