@@ -86,8 +86,16 @@ impl Packed {
 
     /// The index of the first string that equals `wanted`, checking every `step`-th string from index `first`.
     pub fn find(&self, wanted: &[u8], first: usize, step: usize) -> Option<usize> {
-        let mut strings = self.iter().enumerate().skip(first).step_by(step);
-        strings.find(|(_, string)| *string == wanted).map(|(i, _)| i)
+        let mut candidate = first;
+        for (index, string) in self.iter().enumerate() {
+            if index == candidate {
+                if string == wanted {
+                    return Some(index);
+                }
+                candidate += step;
+            }
+        }
+        None
     }
 
     /// Whether the strings at indexes 0, `step`, 2 × `step`, ... are distinct.
@@ -121,6 +129,10 @@ impl Packed {
     /// Replaces the string at `index`.
     pub fn replace(&mut self, index: usize, string: &[u8]) {
         let (begin, end) = self.byte_range(index, 1);
+        let (len, head_len) = decode_len(&self.0[begin..]);
+        if len == string.len() {
+            return self.0[begin + head_len..end].copy_from_slice(string);
+        }
         self.put(begin..end, 1, &[string]);
     }
 
@@ -228,6 +240,7 @@ impl<'a> Iter<'a> {
 impl<'a> Iterator for Iter<'a> {
     type Item = &'a [u8];
 
+    #[inline]
     fn next(&mut self) -> Option<&'a [u8]> {
         self.left = self.left.checked_sub(1)?;
         let (len, head_len) = decode_len(self.rest);
@@ -253,6 +266,7 @@ impl DoubleEndedIterator for Iter<'_> {
 impl ExactSizeIterator for Iter<'_> {}
 
 /// Decodes the length at the start of `bytes`. Also returns its encoded size.
+#[inline]
 fn decode_len(bytes: &[u8]) -> (usize, usize) {
     match bytes[0] {
         len @ ..0x80 => (usize::from(len), 1),
@@ -325,6 +339,16 @@ mod tests {
         assert!(packed.is_empty() && packed == Packed::new());
     }
 
+    #[test]
+    fn a_string_is_replaced_by_one_of_the_same_length() {
+        for len in [0, 1, 127, 128, 300] {
+            let (old, new) = (vec![b'o'; len], vec![b'n'; len]);
+            let mut packed = Packed::of(&[&b"before"[..], &old, b"after"]);
+            packed.replace(1, &new);
+            assert_eq!(packed, Packed::of(&[&b"before"[..], &new, b"after"]));
+        }
+    }
+
     proptest! {
         #[test]
         fn it_is_a_sequence_of_strings(steps in steps()) {
@@ -359,6 +383,10 @@ mod tests {
                 prop_assert!(packed.range(i, 3).eq(model.iter().skip(i).take(3).map(Vec::as_slice)));
                 prop_assert_eq!(packed.iter().nth(i), Some(&string[..]));
                 prop_assert!(packed.find(string, 0, 1) <= Some(i));
+                for (first, step) in [(0, 1), (0, 2), (1, 2), (2, 3)] {
+                    let expected = (first..model.len()).step_by(step).find(|at| model[*at] == *string);
+                    prop_assert_eq!(packed.find(string, first, step), expected);
+                }
             }
         }
     }
