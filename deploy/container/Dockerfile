@@ -9,7 +9,7 @@ RUN cargo build --release --locked -p quorate && strip target/release/quorate &&
 FROM debian:bookworm-slim
 # deploy/version writes the version.
 LABEL org.opencontainers.image.title="Quorate" \
-      org.opencontainers.image.version="0.2.0" \
+      org.opencontainers.image.version="0.3.0" \
       org.opencontainers.image.licenses="Apache-2.0"
 # Backups to object stores need the CA certificates. The Helm chart uses curl to read the replica count from the Kubernetes API.
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl libstdc++6 && rm -rf /var/lib/apt/lists/*

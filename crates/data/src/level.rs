@@ -10,7 +10,7 @@
 pub const OLDEST: u16 = 5;
 
 /// The newest cluster version that this binary supports. New clusters start at it.
-pub const NEWEST: u16 = 8;
+pub const NEWEST: u16 = 9;
 
 /// The feature flags of a cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -161,7 +161,7 @@ impl Behaviour {
 }
 
 static BEHAVIOURS: [Behaviour; (NEWEST - OLDEST + 1) as usize] =
-    [Behaviour::of(5), Behaviour::of(6), Behaviour::of(7), Behaviour::of(8)];
+    [Behaviour::of(5), Behaviour::of(6), Behaviour::of(7), Behaviour::of(8), Behaviour::of(9)];
 
 /// Returns the feature flags of a cluster version.
 ///
