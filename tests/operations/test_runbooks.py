@@ -472,6 +472,38 @@ def disk_replacement(page):
     assert has_keys(hosts.start_service(3).wait_ready())
 
 
+@scenario("operations/runbooks/volume-restore.md")
+def volume_restore(page):
+    one, two, three = page.start_local_cluster()
+    fill(one)
+    root = one.folder.parent
+    for node, copy in ((one, "restored"), (two, "snapshot")):
+        node.terminate()
+        shutil.copytree(node.folder, root / copy)
+        node.restart()
+        assert_healthy([one, two, three])
+
+    two.terminate()
+    shutil.rmtree(two.folder)
+    (root / "snapshot").rename(two.folder)
+    two.launch()
+    assert two.wait_exit() == 3
+    status = "quorate status --addr 127.0.0.1:7001"
+    eventually(lambda: page.quotes("is an older copy", page.hosts.execute(status, 1)[1]), "status names the stopped node")
+    page.section("Replace a stopped node")
+    old = [one, page.servers[-1], three]
+    assert_healthy(old)
+    assert "has stopped" not in page.hosts.execute(status, 1)[1]
+    token = one.call("LOCK", "abandoned", 600_000)
+
+    page.step("SHUTDOWN")
+    assert [node.wait_exit() for node in old] == [0, 0, 0]
+    page.section("Restore all volumes")
+    assert_healthy(page.servers[-3:])
+    assert page.servers[-1].call("LOCK", "abandoned", 600_000) > token
+    page.section("Verification")
+
+
 @scenario("operations/runbooks/node-failure.md")
 def node_failure(page):
     one, two, three = page.start_local_cluster()

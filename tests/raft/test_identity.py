@@ -96,9 +96,8 @@ def test_a_node_whose_folder_was_replaced_by_an_older_copy_is_made_safe(loaded, 
     before = len(node.log())
     node.launch()
     eventually(lambda: "older copy" in node.log()[before:], "it says that its folder is an older copy")
+    assert ends(node) == 3
     assert f"QUORATE NODE REMOVE {node.number}" in node.log()[before:]
-    if not node.alive:
-        node.dies_with = node.process.returncode
     check_continues(cluster, load, survivors)
     assert not load.errors(survivors, since)
 
@@ -140,6 +139,9 @@ def test_nodes_that_were_just_started_refuse_an_older_copy(cluster, tmp_path, re
     behind.launch()
     copied.launch()
     eventually(lambda: "is an older copy" in copied.log()[before:], "it is refused while nobody leads")
+    assert ends(copied) == 3
+    copied.launch()
+    assert ends(copied) == 3, "a restart does not make it forget"
     leader.restart()
     eventually(lambda: behind.call("GET", "acknowledged") == b"by two", "the write is there")
 

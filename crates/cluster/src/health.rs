@@ -279,6 +279,7 @@ impl Cluster {
             .chain(self.replica_warning(&liveness))
             .chain(self.voter_count_warning(&liveness))
             .chain(lacking)
+            .chain(self.consensus().identity().contradiction_warnings())
             .chain(self.region_warning())
             .chain(liveness.disk_warnings(self.is_out_of_space()))
             .chain(liveness.clock_warnings(&clocks))

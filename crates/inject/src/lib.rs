@@ -255,6 +255,18 @@ bugs! {
     ReusedIdentity,
     /// A restarted node ignores the other members' start records on its disk until it has applied them (R5).
     StartsKnownOnceApplied,
+    /// A restart makes a node forget that its data directory is an older copy, and only start counts identify its runs (R5).
+    RestartForgetsRefusal,
+    /// A member that recognizes an older copy refuses it, but does not report that to the copy (R5).
+    CopyIsNotInformed,
+    /// A node follows a leader whose log lacks entries that the node knows to be committed.
+    LeaderHistoryUnchecked,
+    /// A restart makes a node forget which of its entries are committed.
+    CommitIndexForgotten,
+    /// Log compaction makes a node forget the positions that identify its history.
+    CompactionForgetsHistory,
+    /// Under `everysec`, a learner gets entries that no voter has fsynced (R8).
+    LearnerAheadOfFsync,
     /// The cluster version is raised although a member is down or supports only older versions (R84).
     UpgradeWithoutAllMembers,
     /// A log entry that contains a marker string crashes every process that applies it.

@@ -15,6 +15,7 @@
 //! - `replace`, `votes`, `run_file`, `watermark`: the control files.
 //! - `group_commit`: one write and one fsync for the records of all shards.
 //! - `shard`: the in-memory index and entry cache of one shard.
+//! - `commit_marks`: the stored commit index of each shard.
 //! - `state`: all in-memory state, under one lock. LSNs are assigned here.
 //! - `read`: reading entries back from segments.
 //! - `scan`, `recover`: crash recovery and corruption detection.
@@ -22,6 +23,7 @@
 //! - `salvage`: the entries before and behind damage.
 //! - `log`: the interface, disk submissions and completions.
 
+mod commit_marks;
 mod entry;
 pub(crate) mod group_commit;
 mod log;

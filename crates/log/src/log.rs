@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use quorate_env::{Completion, Disk, Instant, Op, Queue};
 
+use crate::commit_marks;
 use crate::entry::{Entry, IndexTerm, PAYLOAD_BYTES_MAX, ShardId, ShardState};
 use crate::group_commit::{ControlOp, Group, GroupOps, SubmitContext, Writer, create_ops, recycle_ops};
 use crate::options::{Durability, Options};
@@ -182,6 +183,10 @@ impl Log {
         let (built, submitted) = build(writer, group, SubmitContext { sync: true, ..context });
         disk.run(built.ops)?;
         state.finish_group(submitted, Ok(()));
+        // The group has replaced the file that had the marks.
+        if let Some(marks) = commit_marks::write_op(dir, &state.shards) {
+            disk.run(vec![marks, Op::Sync { path: Watermark::path(dir) }])?;
+        }
         if let Some((path, len)) = old_tail {
             state.segments.iter_mut().filter(|s| s.path == path).for_each(|s| s.file_bytes = len);
             disk.run(vec![Op::SetLen { path, len }])?;
@@ -368,10 +373,48 @@ impl Log {
         self.shared.state().shards.get(&shard)?.term_of(index)
     }
 
+    /// The term of a live entry, and the CRC-32C of its payload. Reads nothing from the disk.
+    pub fn term_and_checksum(&self, shard: ShardId, index: u64) -> Option<(u64, u32)> {
+        let state = self.shared.state();
+        state.shards.get(&shard)?.location(index).map(|location| (location.term, location.checksum))
+    }
+
+    /// Records that the entries up to `index` are committed, and stores that in the background.
+    pub fn record_commit(&self, shard: ShardId, index: u64) {
+        {
+            let mut state = self.shared.state();
+            let is_new = state.shards.get_mut(&shard).is_some_and(|log| log.commit(index));
+            state.marks.is_outdated |= is_new;
+        }
+        // The only voter commits its whole log at each start, so the periodic write is enough for it.
+        if !self.shared.inline_writes.load(Ordering::Relaxed) {
+            self.shared.write_commit_marks();
+        }
+    }
+
+    /// The last index that this run or an earlier one has known to be committed, or 0. A crash can lower it.
+    pub fn committed(&self, shard: ShardId) -> u64 {
+        let state = self.shared.state();
+        state
+            .shards
+            .get(&shard)
+            .and_then(|log| log.commit_mark().or(log.purged()))
+            .map_or(0, |(index, _)| index)
+    }
+
+    /// Whether the entry is not fsynced, and its append does not wait for an fsync.
+    pub fn awaits_periodic_sync(&self, shard: ShardId, index: u64) -> bool {
+        let state = self.shared.state();
+        let location = state.shards.get(&shard).and_then(|log| log.location(index));
+        state.options.durability == Durability::EverySecond
+            && location.is_some_and(|it| it.end() > state.durable)
+    }
+
     /// Fsyncs everything written so far in the background, without blocking appends. Call it every second. Under
     /// [`Durability::Always`] only the watermark needs it. Does nothing while the previous one is still running.
     pub fn sync_written(&self) {
         let shared = self.shared.clone();
+        shared.write_commit_marks();
         let Some((ops, sync)) = shared.state().begin_sync() else { return };
         let begun = Instant::now();
         let done = {
@@ -549,6 +592,17 @@ impl Shared {
                 false => self.disk.submit(Queue::Log, built.ops, Box::new(done)),
             };
         }
+    }
+
+    fn write_commit_marks(self: &Arc<Self>) {
+        let Some(ops) = self.state().begin_marks() else { return };
+        let shared = self.clone();
+        let done = move |result: io::Result<()>| {
+            shared.state().finish_marks(outcome(result));
+            shared.write_commit_marks();
+            shared.run_completions();
+        };
+        self.disk.submit(Queue::LogSync, ops, Box::new(done));
     }
 
     /// Preallocates the next segment on a background queue, because that can take as long as many appends.

@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use quorate_env::{Disk, Op};
 use quorate_inject::{Bug, is_injected};
 
+use crate::commit_marks;
 use crate::entry::{SHARDS_MAX, ShardId};
 use crate::options::Durability;
 use crate::record::{GROUP_BYTES, HEADER_BYTES, Header, RecordType, StartMark};
@@ -84,6 +85,7 @@ pub(crate) fn recover(disk: &dyn Disk, dir: &Path, durability: Durability) -> Re
     let (watermark, below_durable) = (watermark.unwrap_or_default(), log.is_corrupt());
     let newest = log.newest.max(log.newest_durable());
     log.drop_empty_tail();
+    commit_marks::load(disk, dir, &mut log.shards).map_err(at(&Watermark::path(dir)))?;
 
     // The first start records a segment in the `run` file only after the log is fully created.
     let never_opened = last_run.as_ref().map_or(found.is_empty(), |run| run.newest_segment == 0);
@@ -586,7 +588,7 @@ fn apply(shards: &mut BTreeMap<ShardId, Shard>, lsn: u64, header: &Header) -> Re
         apply_change(shard, header.tag, (header.index, header.term), |_, _| ());
         return Ok(());
     }
-    let location = Location { lsn, term: header.term, len: header.len };
+    let location = Location { lsn, term: header.term, len: header.len, checksum: header.payload_crc };
     if is_injected(Bug::TruncatedSuffixReturns) && shard.location(header.index).is_some() {
         replace_one(shard, header.index, location);
         return Ok(());

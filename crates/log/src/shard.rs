@@ -12,6 +12,8 @@ pub(crate) struct Location {
     pub(crate) term: u64,
     /// The payload length.
     pub(crate) len: u32,
+    /// The CRC-32C of the payload.
+    pub(crate) checksum: u32,
 }
 
 impl Location {
@@ -37,6 +39,8 @@ pub(crate) struct Shard {
     cached: VecDeque<Entry>,
     /// Entries below this index have been handed to apply. `None` if the owner does not report that.
     released: Option<u64>,
+    /// The last index that the owner has reported as committed.
+    committed: Option<u64>,
     pub bytes: u64,
 }
 
@@ -103,6 +107,20 @@ impl Shard {
         }
     }
 
+    /// Records that the entries up to `index` are committed. Returns whether that is new.
+    pub(crate) fn commit(&mut self, index: u64) -> bool {
+        let is_new = self.committed < Some(index) && self.location(index).is_some();
+        if is_new {
+            self.committed = Some(index);
+        }
+        is_new
+    }
+
+    /// The last entry that is known to be committed, unless it precedes the last purged one.
+    pub(crate) fn commit_mark(&self) -> Option<IndexTerm> {
+        self.committed.and_then(|index| Some((index, self.term_of(index)?)))
+    }
+
     /// Whether `index` may be appended next. It must follow the last entry, but a log that never had one can start anywhere.
     pub(crate) fn may_append(&self, index: u64) -> bool {
         self.last().is_none_or(|(last, _)| last.checked_add(1) == Some(index))
@@ -160,6 +178,7 @@ impl Shard {
 
     /// Removes the entries from `from` on, calling `gone` with the location and any cached copy of each.
     pub(crate) fn truncate(&mut self, from: u64, mut on_removed: impl FnMut(Location, Option<Entry>)) {
+        self.committed = self.committed.min(from.checked_sub(1));
         while !self.locations.is_empty() && self.end() > from {
             self.bytes -= self.locations.back().map_or(0, Location::size);
             let entry = self.cached.pop_back();
@@ -221,7 +240,7 @@ mod tests {
     fn shard(range: std::ops::Range<u64>) -> Shard {
         let mut shard = Shard::default();
         for index in range {
-            shard.push(index, Location { lsn: index * 100, term: 1, len: 10 });
+            shard.push(index, Location { lsn: index * 100, term: 1, len: 10, checksum: 0 });
             shard.cache(Entry { index, term: 1, kind: 0, payload: Bytes::new() });
         }
         shard
@@ -260,13 +279,13 @@ mod tests {
     #[test]
     fn what_an_older_segment_held_is_missing_until_a_purge_forgets_it() {
         let mut shard = Shard::from_start(Some((4, 1)), Some((9, 1)));
-        shard.push(10, Location { lsn: 0, term: 1, len: 0 });
+        shard.push(10, Location { lsn: 0, term: 1, len: 0, checksum: 0 });
         shard.purge((8, 1), |_, _| ());
         assert_eq!(shard.clear_if_gap(), Some(9));
         assert_eq!(shard.state().last, Some((8, 1)));
 
         let mut shard = Shard::from_start(Some((4, 1)), Some((9, 1)));
-        shard.push(10, Location { lsn: 0, term: 1, len: 0 });
+        shard.push(10, Location { lsn: 0, term: 1, len: 0, checksum: 0 });
         shard.purge((9, 1), |_, _| ());
         assert_eq!(shard.clear_if_gap(), None);
         assert_eq!(shard.state().last, Some((10, 1)));

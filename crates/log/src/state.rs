@@ -10,6 +10,7 @@ use quorate_env::{Completion, Op};
 use quorate_inject::{Bug, is_injected};
 use quorate_memory::allocated_bytes;
 
+use crate::commit_marks::{self, MarkSchedule};
 use crate::entry::{Entry, IndexTerm, SHARDS_MAX, ShardId};
 use crate::group_commit::{ControlOp, Group, Roll, SubmitContext, Writer};
 use crate::options::{Durability, Options};
@@ -53,6 +54,7 @@ pub(crate) struct LogState {
     pub(crate) watermark: Option<Watermark>,
     /// The LSN up to which the `watermark` file is durable.
     checkpointed: u64,
+    pub(crate) marks: MarkSchedule,
     /// The segment under a background fsync. Its file must not be renamed or removed meanwhile.
     syncing: Option<SegmentId>,
     /// The next segment is being preallocated in the background.
@@ -163,6 +165,7 @@ impl LogState {
             durable: 0,
             watermark: None,
             checkpointed: 0,
+            marks: MarkSchedule::default(),
             syncing: None,
             preparing: false,
             prepared: None,
@@ -193,6 +196,7 @@ impl LogState {
         }
         for (entry, record) in entries {
             let (index, term, len) = (entry.index, entry.term, record.payload.len());
+            let checksum = record.payload_crc;
             let lsn = self.queue_record(record);
             let len = u32::try_from(len).expect("payloads are limited");
             self.segments.back_mut().expect("records go into a segment").live += 1;
@@ -204,7 +208,7 @@ impl LogState {
                 self.large.push_back((shard, lsn));
             }
             let log = self.shards.entry(shard).or_default();
-            log.push(index, Location { lsn, term, len });
+            log.push(index, Location { lsn, term, len, checksum });
             log.cache(entry);
         }
         self.complete_with_group(done);
@@ -510,7 +514,8 @@ impl LogState {
         match control {
             Some(ControlOp::SetDurability(durability)) => self.options.durability = durability,
             Some(ControlOp::Discard) => self.keeps_orphans = false,
-            Some(ControlOp::ClearSuspicion | ControlOp::RewriteControlFiles | ControlOp::Close) | None => {}
+            Some(ControlOp::RewriteControlFiles) => self.marks.is_outdated = true,
+            Some(ControlOp::ClearSuspicion | ControlOp::Close) | None => {}
         }
         if let Some(run) = run {
             self.run = run;
@@ -522,6 +527,25 @@ impl LogState {
 
     pub(crate) fn unsynced(&self) -> std::ops::Range<u64> {
         self.durable.min(self.end)..self.end
+    }
+
+    /// Starts a write of the commit marks, if one is due.
+    pub(crate) fn begin_marks(&mut self) -> Option<Vec<Op>> {
+        if self.watermark.is_none() || self.check_writable().is_err() || !self.marks.begin_write() {
+            return None;
+        }
+        // Another queue may replace the file, so this one keeps no handle.
+        let close = Op::Close { path: Watermark::path(&self.dir) };
+        Some(commit_marks::write_op(&self.dir, &self.shards).into_iter().chain([close]).collect())
+    }
+
+    pub(crate) fn finish_marks(&mut self, outcome: Outcome) {
+        self.marks.is_writing = false;
+        match outcome {
+            // The scrubber replaces a deleted file.
+            Ok(()) | Err((io::ErrorKind::NotFound, _)) => {}
+            Err(error) => self.fail(error),
+        }
     }
 
     /// Starts a background fsync of the newest segment, if necessary, and then of the watermark.

@@ -22,7 +22,7 @@ const MAGIC: [u8; 8] = *b"QUORWMK\n";
 const RECORD_BYTES: usize = 8 + 5 * 8 + 3 * 4;
 const CHECKPOINT_AT: usize = 512;
 
-/// The size of the file.
+/// The size of the file without the [commit marks](crate::commit_marks).
 pub(crate) const FILE_BYTES: usize = CHECKPOINT_AT + RECORD_BYTES;
 
 /// What a log directory must contain. The default claims nothing.

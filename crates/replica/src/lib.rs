@@ -81,6 +81,7 @@ pub use conflict_archive::{ArchivedConflicts, ConflictArchive};
 pub use disk_space::DiskSpace;
 pub use histogram::Histogram;
 pub use identity::Identity;
+pub use identity::contradiction::Contradicted;
 pub use identity::secret::Secret;
 pub use identity::timeline::{Ancestry, Lineage, Timeline, Transition};
 pub use integrity::{Comparisons, Integrity};

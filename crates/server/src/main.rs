@@ -26,6 +26,7 @@ use clap::Parser;
 use quorate_backup::{recover, restore};
 use quorate_client::address;
 use quorate_local::{demo, dev, parent};
+use quorate_replica::Contradicted;
 
 use cli::{Cli, Command, manual};
 use process::{allocator, logging, panics, signals};
@@ -70,6 +71,7 @@ fn main() -> ExitCode {
         let _ = writeln!(std::io::stderr(), "quorate: {}", without_passwords(&format!("{error:#}")));
         match is_caused_by::<quorate_cluster::Removed>(&error)
             || is_caused_by::<quorate_cluster::Superseded>(&error)
+            || is_caused_by::<Contradicted>(&error)
         {
             true => ExitCode::from(EXIT_REMOVED),
             false => ExitCode::FAILURE,
@@ -128,6 +130,10 @@ fn server(command: &startup::flags::Server) -> anyhow::Result<()> {
 fn remedy_by_restart(error: &anyhow::Error) -> Option<&'static str> {
     if is_caused_by::<quorate_replica::Diverged>(error) {
         return Some("copies the shard from another node");
+    }
+    let contradicted = error.chain().find_map(|cause| Contradicted::of(cause.downcast_ref()?));
+    if contradicted.is_some_and(|it| it.needs_restart) {
+        return Some("lists the writes that only it has");
     }
     is_caused_by::<quorate_cluster::Fenced>(error).then_some("rejoins the cluster if it is still a member")
 }

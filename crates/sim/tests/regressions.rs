@@ -168,7 +168,7 @@ fn an_older_copy_that_was_let_in_stops_when_it_finds_out() {
         c.run_for(5 * SECOND);
         if let Some(ended) = c.exit(n) {
             let why = ended.expect_err("it does not end without a reason").to_string();
-            assert!(why.contains("is a copy"), "seed {seed}: {why}");
+            assert!(why.contains("is an older copy"), "seed {seed}: {why}");
             found_out += 1;
             continue;
         }

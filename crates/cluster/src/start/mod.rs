@@ -15,6 +15,7 @@ use std::time::Duration;
 use quorate_env::{Env, Listener, LocalBoxFuture, clock};
 use quorate_keyspace::level::behaviour;
 use quorate_log::{Durability, Log, Options as LogOptions};
+use quorate_replica::recovery::contradicted::{RefusedStart, refuse_start};
 use quorate_replica::recovery::repair::Repair;
 use quorate_replica::{
     Admin, Consensus, EmptyNode, Identity, LogDoubts, Member, NodeId, Outcome, RaftArgs, ReplicaFeed, Role,
@@ -22,6 +23,7 @@ use quorate_replica::{
 };
 
 use crate::config::Config;
+use crate::health::Removed;
 use crate::membership::Cluster;
 use crate::regions::Regions;
 use crate::timelines::Timelines;
@@ -114,6 +116,7 @@ async fn start_node(env: Env, args: StartArgs) -> io::Result<(Cluster, ReplicaFe
     let bootstraps_cluster =
         join_or_bootstrap(&env, &identity, &secret, &args, &member, early.as_mut()).await?;
     data_directory::check_not_copied(&env, &identity, &args, &member)?;
+    check_history(&env, &identity, &secret, &args).await?;
     let timelines = Timelines::new(member.bus.clone(), args.join.clone());
     let starting = StartingNode { env: &env, identity: &identity, secret: &secret, timelines: &timelines };
     let wait = TIMELINE_WAIT_MAX.min(args.timing.election.0 / 4);
@@ -154,6 +157,24 @@ async fn start_node(env: Env, args: StartArgs) -> io::Result<(Cluster, ReplicaFe
     tokio::spawn(readdress(cluster.clone(), member, args.keep));
     tokio::spawn(sync_every_second(log));
     Ok((cluster, feed))
+}
+
+/// Refuses a data directory whose history contradicts that of the cluster.
+async fn check_history(
+    env: &Env,
+    identity: &Arc<Identity>,
+    secret: &Secret,
+    args: &StartArgs,
+) -> io::Result<()> {
+    match refuse_start(env, identity, secret, &args.join).await {
+        None => Ok(()),
+        Some(RefusedStart { error, is_removed: false }) => Err(error),
+        // With `--rejoin`, a removed node sets its data aside and joins again.
+        Some(RefusedStart { error, is_removed: true }) => {
+            tracing::error!("{error}");
+            Err(io::Error::new(io::ErrorKind::PermissionDenied, Removed(identity.node_id())))
+        }
+    }
 }
 
 /// Determines the secret of the cluster that the data directory belongs to or is about to join.
@@ -326,7 +347,7 @@ async fn open_log(
     }
     let doubts = LogDoubts::of(&recovery);
     identity.set_recovery(!doubts.is_trusted(), recovery.last_group_damaged);
-    Ok((log, doubts))
+    Ok((log, LogDoubts { distrusted: identity.is_distrusted(), ..doubts }))
 }
 
 fn data_loss_error(args: &StartArgs, what: &str) -> io::Error {

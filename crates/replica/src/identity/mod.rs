@@ -3,13 +3,17 @@
 //! The *incarnation* is a random ID that a data directory gets when it is created. A *run* is one process lifetime on a directory,
 //! identified by a start counter and a random nonce.
 //!
+//! - `contradiction`: what a node stores when its history contradicts that of other members.
+//! - `position`: the identity of a position in a log.
 //! - `credentials`: what a node presents in a handshake.
 //! - `scrub`: rewrites a damaged identity file while the node runs.
 //! - `secret`: the cluster secret.
 //! - `start_records`: the replicated record of each member's latest run.
 //! - `timeline`: which fork of the history the node follows.
 
+pub(crate) mod contradiction;
 pub(crate) mod credentials;
+pub(crate) mod position;
 mod scrub;
 pub(crate) mod secret;
 pub(crate) mod start_records;
@@ -18,7 +22,7 @@ pub(crate) mod timeline;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -32,6 +36,7 @@ use tokio::sync::{Notify, watch};
 use crate::codec::unsupported_version::other_version;
 use crate::integrity::Integrity;
 use crate::types::{Member, NodeId};
+use contradiction::{Cause, Contradiction, RunHistory};
 use credentials::{Credentials, HelloExtension, Refusal, ShardPrefix};
 use secret::Secret;
 use timeline::Timeline;
@@ -75,6 +80,15 @@ pub(crate) struct IdentityFile {
     /// Whether `backup-to` still names the location of the cluster that this one was copied from.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     has_foreign_backups: bool,
+    #[serde(default)]
+    runs: RunHistory,
+    /// This and the following fields are described in [`contradiction`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_distrusted: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    contradiction: Option<Contradiction>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    stopped_members: BTreeMap<NodeId, Cause>,
 }
 
 /// Where a data directory was stored, and the bus address of its node.
@@ -107,8 +121,8 @@ pub struct Identity {
     runs: Arc<Notify>,
     /// Notified when another member reports that this data directory is outdated or a copy.
     distrusted: Arc<Notify>,
-    /// The notifier of every shard, and whether any has fired. All shards share one log, so the first report affects them all.
-    all_distrusted: Arc<(Mutex<Vec<Arc<Notify>>>, AtomicBool)>,
+    /// The notifier of every shard. All shards share one log, so the first report affects them all.
+    all_distrusted: Arc<Mutex<Vec<Arc<Notify>>>>,
     /// When this run was first and last told that it is no longer a member.
     expelled: Arc<Mutex<Option<(Instant, Instant)>>>,
     /// Set when another member reports that this directory is a copy of a running node.
@@ -124,6 +138,8 @@ struct Recovering {
     has_doubts: bool,
     /// Crash recovery has cut a damaged tail off the log, which it took for an interrupted write.
     has_cut_tail: bool,
+    /// When a member has last reported that this data directory cannot be trusted.
+    distrusted_at: Option<Instant>,
     /// The runs of other members that have declared themselves recovering.
     others: BTreeMap<NodeId, RunId>,
 }
@@ -157,6 +173,8 @@ struct LogPositions {
     opened: (u64, u64),
     /// When a member was last rejected for missing log entries, and the message.
     lacking: Option<(Instant, String)>,
+    /// When a run was last found to have lost acknowledged entries.
+    short_run: Option<(Instant, RunId)>,
     /// Returns this node's last log index and the term of its vote.
     position: Option<Box<dyn Fn() -> (u64, u64) + Send>>,
 }
@@ -211,7 +229,13 @@ impl Identity {
             ..IdentityFile::default()
         });
         stored.start += 1;
+        if is_injected(Bug::RestartForgetsRefusal) {
+            stored.is_distrusted = false;
+            stored.contradiction.take_if(|it| it.cause == Cause::OlderCopy);
+        }
         let identity = Self::of_file(env, dir, stored, new);
+        let run = identity.run();
+        identity.stored().runs.push(run);
         let is_damaged = !new && !has_valid_checksum(&env.disk.read(&identity.path, 0, FILE_BYTES_MAX)?);
         identity.save()?;
         if is_damaged {
@@ -238,7 +262,7 @@ impl Identity {
             known: Arc::default(),
             logs: Mutex::default(),
             runs: Arc::default(),
-            all_distrusted: Arc::new((Mutex::new(vec![distrusted.clone()]), AtomicBool::new(false))),
+            all_distrusted: Arc::new(Mutex::new(vec![distrusted.clone()])),
             distrusted,
             expelled: Arc::default(),
             copied: Arc::default(),
@@ -250,7 +274,7 @@ impl Identity {
     /// The same node's identity for another shard.
     pub(crate) fn of_shard(&self, shard: ShardId) -> Arc<Self> {
         let distrusted = Arc::<Notify>::default();
-        self.all_distrusted.0.lock().expect("not poisoned").push(distrusted.clone());
+        self.all_distrusted.lock().expect("not poisoned").push(distrusted.clone());
         Arc::new(Self {
             env: self.env.clone(),
             path: self.path.clone(),
@@ -447,9 +471,9 @@ impl Identity {
 
     /// This node's handshake extension.
     pub(crate) fn hello_extension(&self) -> HelloExtension {
-        let Recovering { has_doubts, has_cut_tail, .. } = *self.recovering();
+        let Recovering { has_doubts, has_cut_tail, distrusted_at, .. } = *self.recovering();
         // A short log without such a cause is an older copy, whose vote may be outdated too.
-        let is_recovering = has_doubts || has_cut_tail && self.was_distrusted();
+        let is_recovering = has_doubts || has_cut_tail && (distrusted_at.is_some() || self.is_distrusted());
         let flags =
             HelloExtension::flags_of(self.shard) | if is_recovering { HelloExtension::RECOVERING } else { 0 };
         HelloExtension { newest: self.max_level(), flags }
@@ -607,17 +631,18 @@ impl Identity {
         if why.starts_with(COPY_PREFIX) {
             self.copied.send_replace(Some(why.to_owned()));
         }
-        let (all, was_set) = &*self.all_distrusted;
-        if was_set.swap(true, Ordering::Relaxed) {
+        self.recovering().distrusted_at = Some(Instant::now());
+        if self.is_distrusted() {
             self.distrusted.notify_one();
         } else {
-            all.lock().expect("not poisoned").iter().for_each(|shard| shard.notify_one());
+            self.store_distrust(true);
+            self.all_distrusted.lock().expect("not poisoned").iter().for_each(|shard| shard.notify_one());
         }
     }
 
-    /// Whether any shard has received such a report in this run.
-    pub(crate) fn was_distrusted(&self) -> bool {
-        self.all_distrusted.1.load(Ordering::Relaxed)
+    /// Whether any shard has received such a report within this time.
+    pub(crate) fn was_distrusted_within(&self, time: Duration) -> bool {
+        self.recovering().distrusted_at.is_some_and(|at| at.elapsed() < time)
     }
 
     /// Waits until a member reports that this data directory is a copy of a running node. Returns the message to exit with.
@@ -722,23 +747,20 @@ impl Identity {
     /// Applies a member's latest run from the replicated record.
     ///
     /// # Errors
-    /// If the record is about this node and has a higher start count, or the same count with another nonce. Then this data directory is a
+    /// If the record is about this node and names a run that this data directory lacks. Then the directory is an older
     /// copy. A node that had only just started, and did not know the record yet, may have admitted it (R5).
-    pub fn set_known_start(&self, id: NodeId, start: u64, nonce: u64) -> Result<(), String> {
+    pub fn set_known_start(&self, id: NodeId, start: u64, nonce: u64) -> io::Result<()> {
         if !self.is_shard_zero() {
             return Ok(());
         }
-        let (me, mine) = (self.node_id(), self.run());
-        if id == me
-            && (start > mine.0 || start == mine.0 && nonce != mine.1)
-            && !is_injected(Bug::ReusedIdentity)
-        {
-            return Err(format!(
-                "the data directory of this node ({me}) is a copy: its start count is {}, but the cluster has seen start {start}. \
-                 It may lack writes that it acknowledged. Run QUORATE NODE REMOVE {me}, empty the directory, and start the node with \
-                 --join",
-                mine.0
-            ));
+        let is_older_copy = id == self.node_id() && self.run_history().lacks((start, nonce));
+        if is_older_copy && !is_injected(Bug::ReusedIdentity) {
+            let addresses = self.member_addresses();
+            return Err(self.store_contradiction(Contradiction {
+                cause: Cause::OlderCopy,
+                common: None,
+                addresses,
+            }));
         }
         let mut known = self.known();
         known.starts.insert(id, (start, nonce));
@@ -797,8 +819,8 @@ impl Identity {
         if let Some((later, _)) = runs.find(|run| is_older(it.run(), **run)) {
             let why = format!(
                 "the data directory of node {id} is an older copy: its start count is {}, but the cluster has seen start {later}. \
-                 It may lack writes that it acknowledged. Run QUORATE NODE REMOVE {id}, empty the directory, and start the node with \
-                 --join",
+                 It may lack writes that it acknowledged. If the cluster has a leader, run QUORATE NODE REMOVE {id} and start the node \
+                 with --join on an empty directory",
                 it.start
             );
             return Err(Refusal { why, distrust: true });
@@ -830,12 +852,21 @@ impl Identity {
         let of = if self.is_shard_zero() { String::new() } else { format!(" of shard {}", self.shard.0) };
         let why = format!(
             "node {id} comes back with less than it acknowledged: its log{of} ends at index {last}, but it had index {acknowledged} \
-             on disk. Its data directory is an older copy or was damaged. Run QUORATE NODE REMOVE {id}, empty the directory, and \
-             start the node with --join"
+             on disk. Its data directory is an older copy or was damaged. If the cluster serves, run QUORATE NODE REMOVE {id} and \
+             start the node with --join on an empty directory. Otherwise follow the runbook \"Volume restore\""
         );
         logs.lacking = Some((Instant::now(), why.clone()));
         // The leader of a later term may have truncated the log legitimately.
-        Err(Refusal { why, distrust: term <= logs.acknowledged.0 })
+        let distrust = term <= logs.acknowledged.0;
+        if distrust {
+            logs.short_run = Some((Instant::now(), run));
+        }
+        Err(Refusal { why, distrust })
+    }
+
+    /// The run that [`Self::check_log`] has last distrusted, if that happened within `within`.
+    pub(crate) fn recent_short_run(&self, within: Duration) -> Option<RunId> {
+        self.logs().short_run.filter(|(at, _)| at.elapsed() < within).map(|(_, run)| run)
     }
 
     /// The message of the last rejection for missing acknowledged entries in this shard, if it happened within `within`.
@@ -911,8 +942,9 @@ fn parse(path: &Path, bytes: &[u8]) -> io::Result<IdentityFile> {
 
 fn damaged(path: &Path, why: &str) -> io::Error {
     let text = format!(
-        "{} is damaged: {why}. Without it the node cannot prove which member it is: remove the member from the cluster (QUORATE \
-         NODE REMOVE), empty the data directory and join again",
+        "{} is damaged: {why}. Without it the node cannot prove which member it is: if other nodes have the data, remove the member \
+         from the cluster (QUORATE NODE REMOVE) and join again with an empty data directory. Otherwise keep the directory, and put the \
+         file back from a copy or restore a backup",
         path.display()
     );
     io::Error::new(io::ErrorKind::InvalidData, text)

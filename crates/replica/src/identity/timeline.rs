@@ -247,7 +247,8 @@ impl TimelineGuard {
 impl IdentityFile {
     /// See [`Identity::bus_cluster`].
     pub(super) fn bus_cluster(&self) -> u64 {
-        self.cluster ^ if self.timeline.is_detached() { self.incarnation } else { self.timeline.term }
+        let is_detached = self.timeline.is_detached() || self.contradiction.is_some();
+        self.cluster ^ if is_detached { self.incarnation } else { self.timeline.term }
     }
 
     /// Whether this is a separate database that was recovered or restored, and has not started since.
@@ -312,6 +313,10 @@ impl Identity {
     ) -> io::Result<()> {
         let stored = &mut *self.stored();
         stored.has_foreign_backups = has_foreign_backups;
+        // The history of this directory is that of the new cluster.
+        stored.is_distrusted = false;
+        stored.contradiction = None;
+        stored.stopped_members.clear();
         (stored.cluster, stored.timeline, stored.place) = (cluster, timeline, None);
         self.bus_cluster.store(stored.bus_cluster(), Ordering::SeqCst);
         stored.save(&self.env, &self.path)

@@ -31,6 +31,7 @@ use quorate_log::{Log, ShardId};
 
 use super::Raft;
 use super::divergence::DigestHistory;
+use super::history::History;
 use super::leader_lease::Leadership;
 use super::read_readiness::ReadFreshness;
 use super::recovering_voter::LogTrust;
@@ -93,6 +94,7 @@ pub struct Consensus {
     pub(crate) freshness: Arc<ReadFreshness>,
     pub(crate) leadership: Leadership,
     pub(crate) digests: Arc<DigestHistory>,
+    pub(super) history: Arc<History>,
     pub(super) trust: Arc<LogTrust>,
     doubts: LogDoubts,
     keyring: Keyring,
@@ -111,6 +113,15 @@ impl Consensus {
     #[must_use]
     pub fn trusts_its_log(&self) -> bool {
         self.trust.is_trusted()
+    }
+
+    /// On shard 0: whether every shard that has entries is open, and votes normally.
+    pub(super) fn trusts_all_logs(&self) -> bool {
+        let is_trusted = |shard| match self.node_shared.shards.get(shard) {
+            Some(server) => server.trust.is_trusted(),
+            None => shard == self.shard() || self.log.state(shard).last.is_none(),
+        };
+        self.trusts_its_log() && self.log.shards().into_iter().all(is_trusted)
     }
 
     /// The time since the last completed linearizable read was started, or `None` if none has completed in this run. An idle node issues

@@ -16,6 +16,7 @@ use quorate_keyspace::batch;
 use quorate_log::{Log, ShardId};
 use tokio::sync::oneshot;
 
+use super::history::History;
 use super::leader_lease::Announced;
 use crate::codec::{EntryKind, decode_entry, decode_vote, encode_entry, v5};
 use crate::durable::durable;
@@ -35,6 +36,8 @@ pub(crate) struct LogStorage {
     pub(super) shard: ShardId,
     pub(super) integrity: Arc<Integrity>,
     pub(super) announced: Arc<Announced>,
+    /// `None` until Raft runs.
+    pub(super) history: Option<Arc<History>>,
     /// Whether this node is the only voter.
     pub(crate) is_only_voter: Arc<AtomicBool>,
 }
@@ -46,6 +49,7 @@ impl LogStorage {
             shard,
             integrity: Arc::default(),
             announced: Arc::default(),
+            history: None,
             is_only_voter: Arc::default(),
         }
     }
@@ -242,6 +246,9 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
     /// Log compaction: drops the entries that a snapshot covers. A snapshot beyond the end of the log replaces the whole log.
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let point = (upto.index, term_of(&upto));
+        if let Some(history) = &self.history {
+            history.summary.before_purge(point);
+        }
         let last = self.log.state(self.shard).last;
         if last.is_some_and(|(index, _)| index > upto.index) {
             self.log.purge(self.shard, point, Box::new(log_failure));

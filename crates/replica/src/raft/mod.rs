@@ -10,8 +10,10 @@
 //! | `leader_lease` | the leader lease and the quorum check |
 //! | `heartbeat` | heartbeat coalescing across shards |
 //! | `large_writes` | responses to heartbeats while a follower writes large entries |
+//! | `learner_sync` | keeps entries from learners until the leader has fsynced them |
 //! | `read_readiness` | the time of the last linearizable read |
 //! | `recovering_voter` | voting after a crash that may have lost log entries |
+//! | `history` | detects members whose history differs after a rollback of data directories |
 //! | `forced_membership` | forces new voters after the loss of a majority |
 //! | `empty_copy` | replaces a shard whose copies are all lost |
 //! | `regions` | the lease of the primary region, and the backlog of the standby |
@@ -31,9 +33,11 @@ mod empty_copy;
 pub(crate) mod forced_membership;
 pub(crate) mod forwarder;
 pub(crate) mod heartbeat;
+mod history;
 pub(crate) mod hot_keys;
 mod large_writes;
 pub(crate) mod leader_lease;
+mod learner_sync;
 pub(crate) mod log_storage;
 mod match_search;
 mod monitoring;

@@ -25,11 +25,14 @@ use tokio::sync::mpsc;
 
 use quorate_keyspace::level::behaviour;
 
+use super::history::History;
 use super::leader_lease::Announced;
+use super::learner_sync::LearnerSync;
 use super::match_search::{MatchSearch, Step};
 use crate::codec::{decode, encode, v5};
 use crate::runtime::adaptive_timeouts::{self, RaftClock};
 use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore, Verifier};
+use crate::transport::history::exchanges_reports;
 use crate::transport::messages::{Request, Response, SnapshotHeader};
 use crate::transport::{Class, Connection, Peers, decode_append_reply, encode_append};
 use crate::types::{LogId, Member, NodeId, Role, SnapshotMeta, StoredMembership, TypeConfig, Vote, log_id};
@@ -62,6 +65,7 @@ pub(crate) struct Network {
     pub(crate) is_silent: Arc<AtomicBool>,
     pub(crate) announced: Arc<Announced>,
     pub(crate) membership: Arc<Mutex<StoredMembership>>,
+    pub(crate) history: Arc<History>,
     pub(crate) log: Log,
     pub(crate) shard: ShardId,
 }
@@ -79,6 +83,13 @@ impl Network {
             raft_clock: self.raft_clock.clone(),
             is_silent: self.is_silent.clone(),
             announced: self.announced.clone(),
+            history: self.history.clone(),
+            learner_sync: LearnerSync {
+                log: self.log.clone(),
+                shard: self.shard,
+                target,
+                membership: self.membership.clone(),
+            },
             target,
             to_witness: node.role == Role::Witness,
             purpose,
@@ -114,6 +125,8 @@ pub(crate) struct PeerClient {
     raft_clock: Arc<RaftClock>,
     is_silent: Arc<AtomicBool>,
     announced: Arc<Announced>,
+    history: Arc<History>,
+    learner_sync: LearnerSync,
     target: NodeId,
     to_witness: bool,
     purpose: Purpose,
@@ -177,10 +190,35 @@ impl PeerClient {
         self.peers.call(self.target, request, limit).await.map_err(|e| unreachable(&e))
     }
 
+    /// Opens the connection for entries.
+    async fn dial(&self) -> io::Result<Connection> {
+        self.history.dial_as_leader(&self.peers, self.target, Class::Log).await
+    }
+
+    async fn request_vote(
+        &self,
+        request: VoteRequest<TypeConfig>,
+        is_pre_vote: bool,
+    ) -> Rpc<VoteResponse<TypeConfig>> {
+        let identity = self.peers.identity();
+        let request = if exchanges_reports(identity, identity.max_level_of(self.target)) {
+            Request::Campaign {
+                request,
+                is_pre_vote,
+                history: Box::new(self.history.report_whole_log_to(self.target)),
+            }
+        } else {
+            Request::for_vote(request, is_pre_vote)
+        };
+        match self.call(request).await? {
+            Response::Vote(response) => Ok(response),
+            other => Err(unexpected(other)),
+        }
+    }
+
     /// Sends an empty append request, and returns whether the follower accepted it. Opens the connection for entries meanwhile.
     async fn accepts(&self, request: AppendEntriesRequest<TypeConfig>) -> bool {
-        let (answer, connection) =
-            tokio::join!(self.call(Request::Heartbeat(request)), self.peers.dial(self.target, Class::Log));
+        let (answer, connection) = tokio::join!(self.call(Request::Heartbeat(request)), self.dial());
         if let Some(idle) = &self.idle {
             *idle.lock().expect("not poisoned") = connection.ok();
         }
@@ -264,7 +302,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 let ends = self.peers.replication_closed(self.target)?;
                 match open {
                     Some(connection) => Ok((connection, ends)),
-                    None => Ok((self.peers.dial(self.target, Class::Log).await?, ends)),
+                    None => Ok((self.dial().await?, ends)),
                 }
             };
             let (connection, mut ends) = match attempt.await {
@@ -283,12 +321,13 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let note = move |term, index| {
                 identity.record_acknowledged(term, target, run, index).map_err(io::Error::other)
             };
+            let learner_sync = self.learner_sync.clone();
             // Dropping the stream drops the receiver, which ends this task and closes the connection.
             let pump = async move {
                 let pumped = tokio::select! {
                     biased;
                     Ok(()) = ends.changed() => Err(io::Error::other("the follower is too far behind")),
-                    pumped = pump(connection, input, &tx, &sent, &announced, eager, note) => pumped,
+                    pumped = pump(connection, input, &tx, &sent, &announced, &learner_sync, eager, note) => pumped,
                 };
                 match (pumped, idle) {
                     (Err(error), _) => drop(tx.send(Err(unreachable(&error))).await),
@@ -306,10 +345,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         r: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
-        match self.call(Request::Vote(r)).await? {
-            Response::Vote(v) => Ok(v),
-            other => Err(unexpected(other)),
-        }
+        self.request_vote(r, false).await
     }
 
     async fn pre_vote(
@@ -317,10 +353,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         r: VoteRequest<TypeConfig>,
         _option: RPCOption,
     ) -> Rpc<VoteResponse<TypeConfig>> {
-        match self.call(Request::PreVote(r)).await? {
-            Response::Vote(v) => Ok(v),
-            other => Err(unexpected(other)),
-        }
+        self.request_vote(r, true).await
     }
 
     async fn transfer_leader(
@@ -347,8 +380,15 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         } else {
             SnapshotContents::File(snapshot.snapshot)
         };
-        let transfer =
-            send_snapshot(&self.peers, &self.snapshots, self.target, vote, snapshot.meta, contents);
+        let transfer = send_snapshot(
+            &self.peers,
+            &self.history,
+            &self.snapshots,
+            self.target,
+            vote,
+            snapshot.meta,
+            contents,
+        );
         tokio::select! {
             biased;
             closed = &mut cancel => Err(StreamingError::Closed(closed)),
@@ -401,13 +441,14 @@ async fn pump<S>(
     answers: &mpsc::Sender<Appended>,
     unprocessed: &UnprocessedSends,
     announced: &Announced,
+    learner_sync: &LearnerSync,
     eager: impl Fn() -> bool,
     note: impl Fn(u64, u64) -> io::Result<()>,
 ) -> io::Result<Option<Connection>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
-    let Connection { mut reader, mut writer, run, max_level } = connection;
+    let Connection { mut reader, mut writer, run, max_level, last_index } = connection;
     // Commit-only requests are merged into the next message. openraft applies the response to that message to them too.
     let mut outstanding: VecDeque<InFlight> = VecDeque::new();
     let mut held: Option<AppendEntriesRequest<TypeConfig>> = None;
@@ -462,6 +503,9 @@ where
                 None => return Err(io::ErrorKind::TimedOut.into()),
             },
         };
+        if let Some(last) = send.entries.last() {
+            learner_sync.wait_for(last.log_id.index).await?;
+        }
         announced.commit(send.leader_commit);
         encode_append(&mut writer, &send);
         large = large.filter(|large| Some(*large) > send.leader_commit);
@@ -479,7 +523,7 @@ where
             let _ = answers.send(Ok(Ok(last))).await;
         }
     }
-    Ok(Some(Connection { reader, writer, run, max_level }))
+    Ok(Some(Connection { reader, writer, run, max_level, last_index }))
 }
 
 /// The contents of a snapshot transfer.
@@ -490,6 +534,7 @@ pub(crate) enum SnapshotContents {
 
 pub(crate) async fn send_snapshot(
     peers: &Peers,
+    history: &History,
     store: &SnapshotStore,
     to: NodeId,
     vote: Vote,
@@ -499,7 +544,7 @@ pub(crate) async fn send_snapshot(
     if matches!(contents, SnapshotContents::File(_)) && peers.identity().is_witness() {
         return Err(io::Error::other("a witness has no data to send"));
     }
-    let c = peers.dial(to, Class::Snapshot).await?;
+    let c = history.dial_as_leader(peers, to, Class::Snapshot).await?;
     let _sending = store.send();
     // A peer that loses power leaves the connection open, and the snapshot timeout is long. So abort when the peer restarts.
     let restarted = peers.identity().superseded(to, c.run);

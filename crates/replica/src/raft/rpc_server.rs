@@ -23,6 +23,7 @@ use super::Raft;
 use super::consensus::{ClusterHandler, Proposer, matched};
 use super::divergence::DigestHistory;
 use super::forced_membership::force;
+use super::history::History;
 use super::large_writes::{self, LargeWrites};
 use super::leader_lease::Leadership;
 use super::publish_inbox::Inbox;
@@ -40,6 +41,7 @@ use crate::snapshot::{Snapshot, SnapshotStore};
 use crate::transport::connection_limit::{ConnectionLimiter, ConnectionSlot};
 use crate::transport::frame::{MESSAGE_BYTES_MAX, MessageReader, MessageWriter, read_small};
 use crate::transport::handshake::{self, AuthenticatedCaller};
+use crate::transport::history::{HistoryReport, exchanges_reports};
 use crate::transport::identify::{DISCOVERY_TIMEOUT, IDENTIFY_TIMEOUT, send};
 use crate::transport::messages::{Probe, ReadIndex, Request, Response, SnapshotHeader, SnapshotPhase};
 use crate::transport::regions::RegionRequest;
@@ -78,6 +80,7 @@ pub(crate) struct RpcServer {
     pub(crate) votes_from: Instant,
     /// Whether this node's log and vote can be trusted (R6, R8).
     pub(crate) trust: Arc<LogTrust>,
+    pub(crate) history: Arc<History>,
     /// This node is the only voter, so it cannot have granted a lease to another node.
     pub(crate) is_only_voter: Arc<std::sync::atomic::AtomicBool>,
     pub(crate) probe: Arc<std::sync::Mutex<Probe>>,
@@ -324,10 +327,11 @@ impl RpcServer {
                     let id = m.get(..8).ok_or(io::ErrorKind::InvalidData)?;
                     let id = u64::from_le_bytes(id.try_into().expect("eight bytes"));
                     let (mut request, rest) = decode_first::<Request>(&m[8..])?;
-                    // A caller without a node ID has skipped the identity check, so it may only join (R5), or ask about timelines.
+                    // A caller without a node ID has skipped the identity check, so it may only join (R5), or compare histories.
                     let needs_identity = match &request {
                         Request::Join(_) | Request::Region(RegionRequest::Announce(_)) => false,
                         Request::Region(r) => !r.crosses_timelines() || from.cluster != self.identity.cluster(),
+                        Request::History(_) => from.cluster != self.identity.cluster(),
                         _ => true,
                     };
                     if from.id == 0 && needs_identity {
@@ -396,9 +400,22 @@ impl RpcServer {
 
     async fn handle_request(&self, request: Request) -> Response {
         let failed = |e: &dyn std::fmt::Display| Response::Failed(e.to_string());
+        let request = match request {
+            Request::Campaign { request, is_pre_vote, history }
+                if is_injected(Bug::TruncateCommitted) || self.history.may_vote_for(&history) =>
+            {
+                Request::for_vote(request, is_pre_vote)
+            }
+            other => other,
+        };
         let request =
             if is_injected(Bug::TruncateCommitted) { self.inflate_candidate_log(request) } else { request };
         match request {
+            Request::Campaign { .. } => self.deny_vote().await,
+            Request::History(other) => {
+                self.history.compare_with(&other);
+                Response::History(Box::new(self.history.report_to(other.node)))
+            }
             Request::Vote(r) if !self.may_vote(&r, r.leadership_transfer) => self.deny_vote().await,
             Request::PreVote(r) if !self.may_vote(&r, false) => self.deny_vote().await,
             Request::Heartbeat(_) | Request::Transfer(_) if !self.trust.knows_its_vote() => {
@@ -515,6 +532,21 @@ impl RpcServer {
         }
     }
 
+    /// Reads and checks the report with which a leader opens a connection. An older binary sends none.
+    async fn read_history<R: AsyncRead + Unpin + Send>(
+        &self,
+        from: Caller,
+        reader: &mut MessageReader<R>,
+    ) -> io::Result<Option<HistoryReport>> {
+        if !exchanges_reports(&self.identity, from.max_level) {
+            return Ok(None);
+        }
+        let report = decode(&reader.next().await?.ok_or(io::ErrorKind::UnexpectedEof)?)?;
+        self.check_run(from)?;
+        self.history.check_leader(&report)?;
+        Ok(Some(report))
+    }
+
     async fn log<R, W>(
         self: Arc<Self>,
         from: Caller,
@@ -525,6 +557,7 @@ impl RpcServer {
         R: AsyncRead + Unpin + Send,
         W: AsyncWrite + Unpin + Send,
     {
+        let leader = self.read_history(from, &mut reader).await?;
         let (tx, rx) = mpsc::channel(64);
         let input = futures_util::stream::unfold(rx, |mut rx| async { rx.recv().await.map(|r| (r, rx)) });
         let mut output = Box::pin(self.raft.stream_append(Box::pin(input.fuse())));
@@ -569,6 +602,7 @@ impl RpcServer {
                         }
                     }
                     self.check_run(from)?;
+                    self.history.check_append(leader.as_ref(), &request)?;
                     room.send(request);
                 }
             }
@@ -622,6 +656,7 @@ impl RpcServer {
         R: AsyncRead + Unpin + Send,
         W: AsyncWrite + Unpin + Send,
     {
+        let leader = self.read_history(from, &mut reader).await?;
         let Some(m) = reader.next().await? else { return Ok(()) };
         // Since cluster version 7, a byte after the header says that the sender can resume a transfer.
         let (header, can_resume) = decode_first::<SnapshotHeader>(&m)?;
@@ -641,6 +676,9 @@ impl RpcServer {
         }
         let snapshot = Snapshot { meta: header.meta, snapshot: transfer.finish().await? };
         self.identity.timeline_guard(from.cluster).check()?;
+        if let Some(last) = snapshot.meta.last_log_id {
+            self.history.check_snapshot(leader, header.vote, last)?;
+        }
         self.commit_membership(header.vote, snapshot.meta.last_log_id).await;
         let result = self.raft.install_full_snapshot(header.vote, snapshot).await;
         let answer: Result<_, String> = result.map(|r| r.vote).map_err(|e| e.to_string());

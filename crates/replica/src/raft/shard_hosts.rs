@@ -141,7 +141,8 @@ impl Consensus {
             durable(|done| self.log.sync(done)).await?;
             (SnapshotContents::MetadataOnly, None)
         };
-        Ok(send_snapshot(&self.peers, &self.snapshots, id, vote, meta, contents).await? == vote)
+        Ok(send_snapshot(&self.peers, &self.history, &self.snapshots, id, vote, meta, contents).await?
+            == vote)
     }
 
     /// Finds the leader by asking all nodes.

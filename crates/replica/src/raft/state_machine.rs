@@ -14,6 +14,7 @@ use quorate_env::{Budget, Charge, MemoryUse};
 use quorate_keyspace::batch::Header;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
+use super::history::History;
 use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore};
 use crate::transport::{InboxPermit, Publication};
 use crate::types::{LogId, NodeId, SnapshotMeta, StoredMembership, TypeConfig, term_of};
@@ -55,8 +56,8 @@ pub(crate) enum Event {
     Refused(Header),
     /// A client of another node published a message.
     Published(Publication, InboxPermit),
-    /// Another member reports that this data directory is a copy of a running node.
-    IsCopy(String),
+    /// This node must stop: its data directory is a copy, or has another history than the cluster.
+    Failed(io::Error),
     /// This replica's state differs from the majority's.
     Diverged(super::divergence::Diverged),
     /// A non-hosting node has connected. Carries its ID and start count.
@@ -111,6 +112,7 @@ fn stopped() -> io::Error {
 pub(crate) struct StateMachine {
     events: EventSender,
     snapshots: SnapshotStore,
+    history: Arc<History>,
     /// The last entry handed to the replica; initially the last one in the startup snapshot.
     applied: Option<LogId>,
     /// The membership as of that entry.
@@ -118,10 +120,21 @@ pub(crate) struct StateMachine {
 }
 
 impl StateMachine {
-    pub(crate) fn new(events: EventSender, snapshots: SnapshotStore, start: Option<SnapshotMeta>) -> Self {
+    pub(crate) fn new(
+        events: EventSender,
+        snapshots: SnapshotStore,
+        history: Arc<History>,
+        start: Option<SnapshotMeta>,
+    ) -> Self {
         let (applied, membership) =
             start.map_or_else(Default::default, |m| (m.last_log_id, m.last_membership));
-        Self { events, snapshots, applied, membership: Arc::new(Mutex::new(membership)) }
+        Self { events, snapshots, history, applied, membership: Arc::new(Mutex::new(membership)) }
+    }
+
+    async fn hand_over(&self, entries: Vec<CommittedEntry>, bytes: usize) -> io::Result<()> {
+        let Some(last) = entries.last() else { return Ok(()) };
+        self.history.record_commit(last.index);
+        self.events.apply(entries, bytes).await
     }
 }
 
@@ -159,14 +172,11 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 responder.send(());
             }
             if bytes >= CHUNK_BYTES {
-                self.events.apply(std::mem::take(&mut chunk), bytes).await?;
+                self.hand_over(std::mem::take(&mut chunk), bytes).await?;
                 bytes = 0;
             }
         }
-        if chunk.is_empty() {
-            return Ok(());
-        }
-        self.events.apply(chunk, bytes).await
+        self.hand_over(chunk, bytes).await
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotRequester {

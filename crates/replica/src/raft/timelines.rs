@@ -40,7 +40,7 @@ pub(crate) fn logged_level(log: &Log) -> u16 {
 
 /// Sends requests to members on any timeline, also before Raft runs.
 #[derive(Clone)]
-pub struct TimelineClient(Dialer);
+pub struct TimelineClient(pub(crate) Dialer);
 
 impl TimelineClient {
     /// A client for a node that is starting.

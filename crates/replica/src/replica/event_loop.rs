@@ -259,7 +259,7 @@ impl Replica {
             Event::Refused(header) => self.shared.inner.borrow_mut().outbox.refused(&header),
             Event::Published(publication, held) => self.published(publication, held).await,
             Event::Diverged(diverged) => return Err(io::Error::other(diverged)),
-            Event::IsCopy(why) => return Err(io::Error::new(io::ErrorKind::PermissionDenied, why)),
+            Event::Failed(error) => return Err(error),
             Event::Forwarding { open } => {
                 let mut inner = self.shared.inner.borrow_mut();
                 inner.is_forwarder_connected = open;

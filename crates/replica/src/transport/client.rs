@@ -56,6 +56,20 @@ pub(crate) struct Connection {
     pub(crate) run: RunId,
     /// The highest cluster version that the peer supports.
     pub(crate) max_level: u16,
+    /// The last index of the peer's log at the handshake.
+    pub(crate) last_index: u64,
+}
+
+impl Connection {
+    /// Sends the only request of this connection, which has ID 1.
+    pub(super) async fn call_once(mut self, request: &Request) -> io::Result<Response> {
+        self.writer.push(&[&1u64.to_le_bytes(), &encode(request)]);
+        self.writer.flush().await?;
+        let message = timeout(Duration::from_secs(30), self.reader.next())
+            .await
+            .map_err(|_| io::ErrorKind::TimedOut)??;
+        decode(message.ok_or(io::ErrorKind::UnexpectedEof)?.get(8..).unwrap_or_default())
+    }
 }
 
 /// Opens connections with this node's identity and secrets.
@@ -126,6 +140,7 @@ impl Dialer {
             reader: MessageReader::new(r, MESSAGE_BYTES_MAX),
             writer: MessageWriter::new(w).guarded_by(timeline),
             run: it.run(),
+            last_index: it.last,
             max_level: extension.map_or(quorate_keyspace::level::OLDEST, |extension| extension.newest),
         })
     }
@@ -298,6 +313,16 @@ impl Peers {
             .collect()
     }
 
+    /// Whether a member has refused this node at the last handshake, or this node has refused it.
+    pub(crate) fn is_refused(&self, id: NodeId) -> bool {
+        self.route(id).is_ok_and(|route| route.rejection.is_by_identity())
+    }
+
+    /// The address at which a member is called.
+    pub(crate) fn addr_of(&self, id: NodeId) -> io::Result<String> {
+        Ok(self.route(id)?.addr.lock().expect("not poisoned").clone())
+    }
+
     /// The other members of any shard.
     pub(crate) fn all(&self) -> Vec<NodeId> {
         let routes = self.routes.lock().expect("not poisoned");
@@ -344,7 +369,13 @@ impl Peers {
             Request::Heartbeat(request) => request.vote.leader_id().term,
             _ => 0,
         };
-        let is_prompt = matches!(request, Request::Heartbeat(_) | Request::PreVote(_) | Request::Probe);
+        let is_prompt = matches!(
+            request,
+            Request::Heartbeat(_)
+                | Request::PreVote(_)
+                | Request::Campaign { is_pre_vote: true, .. }
+                | Request::Probe
+        );
         let Some(group) = self.identity().shard_prefix() else {
             let call = control.call(encode(&request), None, term, is_prompt);
             return timeout(limit, call).await.map_err(|_| io::ErrorKind::TimedOut)?;
@@ -374,8 +405,7 @@ impl Peers {
         {
             return Err(io::ErrorKind::NotConnected.into());
         }
-        let addr = self.route(to)?.addr.lock().expect("not poisoned").clone();
-        self.dialer.dial(to, &addr, class).await
+        self.dialer.dial(to, &self.addr_of(to)?, class).await
     }
 }
 
@@ -651,17 +681,12 @@ pub(crate) async fn join_rpc(
     addr: &str,
     request_for: impl FnOnce(u16) -> Request,
 ) -> io::Result<Response> {
-    let mut c = match dialer.dial(0, addr, Class::Join).await {
+    let c = match dialer.dial(0, addr, Class::Join).await {
         Err(error) if Denied::is(&error) => {
             return Ok(Response::Refused(format!("refused by {addr}: {error}")));
         }
         connection => connection?,
     };
-    // The only request on this connection has ID 1.
-    c.writer.push(&[&1u64.to_le_bytes(), &encode(&request_for(c.max_level))]);
-    c.writer.flush().await?;
-    let m =
-        timeout(Duration::from_secs(30), c.reader.next()).await.map_err(|_| io::ErrorKind::TimedOut)??;
-    let m = m.ok_or(io::ErrorKind::UnexpectedEof)?;
-    decode(m.get(8..).unwrap_or_default())
+    let request = request_for(c.max_level);
+    c.call_once(&request).await
 }

@@ -9,6 +9,7 @@ use openraft::raft::{
 use quorate_keyspace::slot;
 use serde::{Deserialize, Serialize};
 
+use super::history::HistoryReport;
 use super::regions::{RegionRequest, RegionResponse};
 use crate::disk_space::DiskSpace;
 use crate::identity::credentials::{Refusal, ShardPrefix};
@@ -120,6 +121,22 @@ pub(crate) enum Request {
     SnapshotPhase,
     /// Since cluster version 8.
     Cursor(CursorRequest),
+    /// Reports the caller's history, and requests that of the node. Only for binaries that support cluster version 9.
+    History(Box<HistoryReport>),
+    /// Replaces `Vote` and `PreVote` between binaries that support cluster version 9.
+    Campaign {
+        #[serde(with = "crate::codec::v5")]
+        request: VoteRequest<TypeConfig>,
+        is_pre_vote: bool,
+        history: Box<HistoryReport>,
+    },
+}
+
+impl Request {
+    /// The request for a vote or a pre-vote, without a history.
+    pub(crate) fn for_vote(request: VoteRequest<TypeConfig>, is_pre_vote: bool) -> Self {
+        if is_pre_vote { Self::PreVote(request) } else { Self::Vote(request) }
+    }
 }
 
 /// A request for a search cursor of the receiver.
@@ -308,6 +325,7 @@ pub(crate) enum Response {
     },
     SnapshotPhase(SnapshotPhase),
     Cursor(CursorResponse),
+    History(Box<HistoryReport>),
 }
 
 /// The leader's response to a read index request.

@@ -7,7 +7,7 @@
 //!
 //! | module | purpose |
 //! |---|---|
-//! | `frame`, `messages`, `append`, `regions` | the wire format |
+//! | `frame`, `messages`, `append`, `regions`, `history` | the wire format |
 //! | `handshake`, `keyring`, `connection_limit`, `rejection` | authentication, secret rotation, and their limits and diagnostics |
 //! | `retired_secrets` | reaches former members that have missed a rotation |
 //! | `client` | outgoing connections and requests; the server is `raft::rpc_server` |
@@ -26,6 +26,7 @@ pub(crate) mod client;
 pub(crate) mod connection_limit;
 pub(crate) mod frame;
 pub(crate) mod handshake;
+pub(crate) mod history;
 pub(crate) mod identify;
 pub(crate) mod keepalive;
 mod keyring;

@@ -1,6 +1,7 @@
 //! Why the handshake with a member keeps failing: a certificate, the cluster secret or the protocol version.
 
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -15,7 +16,10 @@ const RECENT: Duration = Duration::from_secs(10);
 
 /// The latest failure of the handshakes with one member.
 #[derive(Clone, Default)]
-pub(super) struct Rejection(Arc<Mutex<Option<Failures>>>);
+pub(super) struct Rejection {
+    failures: Arc<Mutex<Option<Failures>>>,
+    is_by_identity: Arc<AtomicBool>,
+}
 
 struct Failures {
     first: Instant,
@@ -26,7 +30,8 @@ struct Failures {
 impl Rejection {
     /// Records the outcome of a connection attempt.
     pub(super) fn record(&self, error: Option<&io::Error>) {
-        let mut failures = self.0.lock().expect("not poisoned");
+        self.is_by_identity.store(error.is_some_and(Denied::is_proven), Ordering::Relaxed);
+        let mut failures = self.failures.lock().expect("not poisoned");
         match error {
             // The TLS layer reports this kind, too. A member that has proven the secret states reasons that have their own warnings.
             Some(error) if error.kind() == io::ErrorKind::PermissionDenied && !Denied::is_proven(error) => {
@@ -42,9 +47,14 @@ impl Rejection {
         }
     }
 
+    /// Whether the last handshake has failed although both nodes know the cluster secret.
+    pub(super) fn is_by_identity(&self) -> bool {
+        self.is_by_identity.load(Ordering::Relaxed)
+    }
+
     /// The cause, if handshakes have been failing for a while and still are.
     pub(super) fn lasting(&self) -> Option<String> {
-        let failures = self.0.lock().expect("not poisoned");
+        let failures = self.failures.lock().expect("not poisoned");
         let lasts = |failures: &&Failures| {
             failures.last - failures.first >= LASTING && failures.last.elapsed() < RECENT
         };

@@ -54,3 +54,15 @@ fn the_operator_finds_nodes_that_serve_after_they_were_given_up() {
 fn the_operator_finds_repeated_tokens() {
     find(Bug::ForkRepeatsTokens, Promise::TokensGrow, 31);
 }
+
+#[test]
+#[ignore = "make operator-bugs"]
+fn the_operator_finds_an_older_copy_that_votes_after_a_restart() {
+    find(Bug::RestartForgetsRefusal, Promise::NoLostAck, 0);
+}
+
+#[test]
+#[ignore = "make operator-bugs"]
+fn the_operator_finds_an_older_copy_that_is_a_second_writer() {
+    find(Bug::CopyIsNotInformed, Promise::OneWriter, 0);
+}

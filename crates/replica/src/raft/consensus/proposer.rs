@@ -35,7 +35,7 @@ pub(crate) struct Proposer {
     pub(crate) few_replicas: Arc<AtomicBool>,
     /// The cluster version at the replica's applied index.
     pub(crate) level: Arc<AtomicU16>,
-    pub(super) freshness: Arc<ReadFreshness>,
+    freshness: Arc<ReadFreshness>,
     /// Keeps this node's own proposals in order.
     order_lock: Arc<tokio::sync::Mutex<()>>,
     region_lease: RegionLease,
@@ -49,6 +49,7 @@ impl Proposer {
         clock: Arc<Clock>,
         region_lease: RegionLease,
         identity: Arc<Identity>,
+        freshness: Arc<ReadFreshness>,
     ) -> Self {
         Self {
             raft,
@@ -57,7 +58,7 @@ impl Proposer {
             memory_short: Arc::default(),
             few_replicas: Arc::default(),
             level: Arc::new(level::OLDEST.into()),
-            freshness: Arc::default(),
+            freshness,
             order_lock: Arc::default(),
             region_lease,
             identity,

@@ -98,8 +98,10 @@ impl Consensus {
                 Some(ReadIndex { index, now_ms: self.clock.now_ms() })
             }
             Some(id) => {
+                // Only a leader with another history has a lower commit index than this node.
+                let committed = self.history.committed();
                 match self.call(id, Request::ReadIndex, self.request_timeout(id, READ_INDEX_TIMEOUT)).await {
-                    Ok(Response::ReadIndex(r)) => Some(r),
+                    Ok(Response::ReadIndex(r)) if r.index >= committed => Some(r),
                     _ => None,
                 }
             }

@@ -19,11 +19,14 @@ use crate::codec::decode_vote;
 use crate::identity::secret::Secret;
 use crate::identity::{Identity, start_records};
 use crate::raft::Raft;
+use crate::raft::history::History;
+use crate::raft::history::summary::LogSummary;
 use crate::raft::large_writes::LargeWrites;
 use crate::raft::leader_lease::Leadership;
 use crate::raft::log_storage::LogStorage;
 use crate::raft::network::Network;
 use crate::raft::publish_inbox::Inbox;
+use crate::raft::read_readiness::ReadFreshness;
 use crate::raft::recovering_voter::LogTrust;
 use crate::raft::regions::RegionLease;
 use crate::raft::rpc_server::{RpcServer, serve};
@@ -139,7 +142,7 @@ impl Consensus {
                 identity: self.identity.of_shard(shard),
                 keyring: self.keyring.clone(),
                 timing: self.timing.clone(),
-                doubts: LogDoubts { distrusted: self.identity.was_distrusted(), ..doubts },
+                doubts: LogDoubts { distrusted: self.identity.is_distrusted(), ..doubts },
                 node_shared,
                 bootstrap_from: is_new.then(|| self.clone()),
             };
@@ -165,12 +168,19 @@ impl Consensus {
             node_shared,
             bootstrap_from,
         } = begin;
-        let snapshots = SnapshotStore::open(&env, dir, log.clone())?;
+        let snapshots = SnapshotStore::open(&env, dir.clone(), log.clone())?;
         // Fail here if a snapshot is missing. openraft would request a new one and wait for ever, because no replica runs yet.
         let snapshot = snapshots.newest_with_log(shard)?;
         let (events, receiver) = EventSender::new(env.memory.clone());
-        let machine =
-            StateMachine::new(events.clone(), snapshots.clone(), snapshot.as_ref().map(|s| s.0.clone()));
+        let freshness = Arc::<ReadFreshness>::default();
+        let summary = LogSummary::open(log.clone(), shard, env.disk.clone(), dir, identity.cluster());
+        let history = Arc::new(History::new(summary, identity.clone(), freshness.clone(), events.tx.clone()));
+        let machine = StateMachine::new(
+            events.clone(),
+            snapshots.clone(),
+            history.clone(),
+            snapshot.as_ref().map(|s| s.0.clone()),
+        );
         let position = log.clone();
         // A snapshot is acknowledged before the log is reset to its index.
         let covered = snapshot.as_ref().and_then(|(meta, _)| meta.last_log_id).map_or(0, |id| id.index);
@@ -191,11 +201,15 @@ impl Consensus {
         };
         let raft_clock = RaftClock::new(timing.heartbeat, timing.election.1);
         let is_silent = Arc::<AtomicBool>::default();
-        let storage =
-            LogStorage { integrity: identity.integrity().clone(), ..LogStorage::new(log.clone(), shard) };
+        let storage = LogStorage {
+            integrity: identity.integrity().clone(),
+            history: Some(history.clone()),
+            ..LogStorage::new(log.clone(), shard)
+        };
         let announced = storage.announced.clone();
         let network = Network {
             announced: announced.clone(),
+            history: history.clone(),
             peers: peers.clone(),
             snapshots: snapshots.clone(),
             raft_clock: raft_clock.clone(),
@@ -218,9 +232,14 @@ impl Consensus {
         let raft = Raft::new(identity.node_id(), config, network, storage, machine);
         let raft = adaptive_timeouts::scope(raft_clock.clone(), raft).await.map_err(io::Error::other)?;
         let region_lease = RegionLease::default();
-        let proposer =
-            Proposer::new(raft.clone(), env.clone(), clock.clone(), region_lease.clone(), identity.clone());
-        let freshness = proposer.freshness.clone();
+        let proposer = Proposer::new(
+            raft.clone(),
+            env.clone(),
+            clock.clone(),
+            region_lease.clone(),
+            identity.clone(),
+            freshness.clone(),
+        );
         let leadership = Leadership {
             raft: raft.clone(),
             peers: peers.clone(),
@@ -237,6 +256,7 @@ impl Consensus {
             env: env.clone(),
             identity: identity.clone(),
             trust: trust.clone(),
+            history: history.clone(),
             publisher: Publisher::new(peers.clone()),
             peers: peers.clone(),
             clock: clock.clone(),
@@ -273,6 +293,7 @@ impl Consensus {
         );
         if shard == ShardId(0) {
             tokio::spawn(this.clone().stop_if_copy());
+            tokio::spawn(this.clone().compare_histories());
         }
         tokio::spawn(this.clone().compare_digests());
         let server = RpcServer {
@@ -291,6 +312,7 @@ impl Consensus {
             leadership,
             votes_from,
             trust,
+            history,
             is_only_voter: alone,
             probe,
             snapshot_phase: this.snapshot_phase.clone(),

@@ -52,7 +52,7 @@ impl Consensus {
     /// Stops this node when a member reports that its data directory is a copy of a running node.
     pub(super) async fn stop_if_copy(self) {
         let why = self.identity.wait_for_copy_report().await;
-        let _ = self.events.tx.send(Event::IsCopy(why));
+        let _ = self.events.tx.send(Event::Failed(io::Error::new(io::ErrorKind::PermissionDenied, why)));
     }
 
     /// Contacts each member until it has admitted or rejected this node once.
@@ -116,6 +116,7 @@ impl Consensus {
                 self.clock.retain(&view.members);
             }
         }
+        self.history.set_membership(self.membership_index(), view.voters.len());
         let is_alone = view.voters == [self.identity.node_id()];
         alone.store(is_alone, Ordering::Relaxed);
         // The membership of the other shards follows that of shard 0.

@@ -507,7 +507,7 @@ impl Inner {
             self.on_slot_map_change();
             (self.options.on_metadata)(self.keyspace.metadata());
             for (id, (start, nonce)) in start_records::in_metadata(self.keyspace.metadata()) {
-                self.identity.set_known_start(id, start, nonce).map_err(io::Error::other)?;
+                self.identity.set_known_start(id, start, nonce)?;
             }
         }
         Ok(())

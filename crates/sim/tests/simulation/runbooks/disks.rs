@@ -41,7 +41,7 @@ impl Operator {
     }
 
     /// Returns the writes on a disk, and records those that its lost-writes files list.
-    fn read_disk(&mut self, n: usize) -> BTreeSet<WriteId> {
+    pub(super) fn read_disk(&mut self, n: usize) -> BTreeSet<WriteId> {
         let mut stored = BTreeSet::new();
         let files = files(&self.disk(n), DATA);
         // Writes that were compacted cannot be listed. The name of the list says so, and the rewind keeps the snapshot.

@@ -66,6 +66,8 @@ impl Operator {
             6 => self.damage(n),
             7 => self.faults.command = Some(self.send_command(n, "QUORATE FAILOVER")),
             8 | 9 => self.faults.command = Some(self.send_command(n, "BGSAVE")),
+            10 => self.copy_volumes(&self.active()),
+            11 => self.copy_volumes(&[n]),
             _ => {}
         }
     }

@@ -24,6 +24,14 @@ async fn recover(env: Env) -> io::Result<()> {
     unsafe_recovery::accept_loss(&env, Path::new(DATA), None).await.map(drop)
 }
 
+/// `quorate recover --accept-loss --replace`.
+async fn recover_and_replace(env: Env) -> io::Result<()> {
+    let dir = Path::new(DATA);
+    unsafe_recovery::lock(&env, dir)?;
+    let predecessor = Predecessor::named_by_operator(&env, dir)?;
+    unsafe_recovery::accept_loss_replacing(&env, dir, None, Some(predecessor)).await.map(drop)
+}
+
 impl Operator {
     /// The node has reported that a fork has succeeded.
     fn trust(&mut self, n: usize) {
@@ -171,6 +179,25 @@ impl Operator {
             self.history.report(Promise::Heals, &format!("quorate recover fails on {}", name(n)));
         }
         serves
+    }
+
+    /// After a restore of volumes: stops all nodes, continues from one data directory, and sets the others aside.
+    pub(super) fn recover_restored_directory(&mut self) {
+        let Some(n) = self.pick(&self.hosts_where(|host| !host.is_retired && host.member.is_some())) else {
+            return;
+        };
+        self.hosts_where(|host| !host.is_destroyed)
+            .into_iter()
+            .filter(|other| *other != n)
+            .for_each(|other| self.destroy(other));
+        self.kill(n);
+        self.wait(500..2000);
+
+        self.note(format!("{}> quorate recover --accept-loss --replace", name(n)));
+        if self.run_tool(n, TOOL_TIMEOUT, recover_and_replace).is_none() || !self.start_first_node(n) {
+            self.history
+                .report(Promise::Heals, &format!("the restored volume of {} does not serve", name(n)));
+        }
     }
 
     /// Restores the most recent backups, or older ones, on a new host. A restore does not stop the old nodes, so the operator does.

@@ -1,7 +1,7 @@
 //! The checker `heals`. Once all faults have ended, every member must accept writes, and the backups must catch up.
 //!
 //! The operator does only what the runbooks prescribe: it starts nodes, removes members that have lost their data directory, and
-//! recovers a cluster whose majority needs a damaged node.
+//! recovers a cluster whose majority needs a damaged node or was reverted.
 
 use std::time::Duration;
 
@@ -39,6 +39,10 @@ impl Operator {
             if !self.recover_directory(&self.active()) {
                 self.restore();
             }
+            healed = self.wait_until_healed();
+        }
+        if healed.is_none() && self.history.is_reverting() {
+            self.recover_restored_directory();
             healed = self.wait_until_healed();
         }
         match healed {
@@ -167,6 +171,8 @@ impl Operator {
             let host = &mut self.hosts[n];
             if is_member {
                 host.has_lost_power = false;
+                host.was_in_revert = false;
+                host.is_superseded = false;
                 (host.may_be_removed, host.is_damaged, host.error, host.voters) =
                     (false, false, None, view.voters.len());
                 continue;

@@ -74,6 +74,10 @@ pub(super) struct History {
     epochs: Vec<(Duration, TimelineId)>,
     /// When the last forced timeline appeared.
     last_forced: Duration,
+    /// During a revert: the writes that every reverted volume has.
+    kept_by_revert: Option<BTreeSet<WriteId>>,
+    /// The writes that were found missing during a revert.
+    abandoned: BTreeSet<WriteId>,
     confirmed: BTreeSet<WriteId>,
     /// When a timeline removed a host with its region.
     removals: BTreeMap<(usize, TimelineId), Duration>,
@@ -146,6 +150,27 @@ impl History {
         self.rivals.retain(|pair, _| !pair.contains(&host));
     }
 
+    /// Volumes were reverted, which may abandon all writes but these without starting a timeline.
+    pub(super) fn begin_revert(&mut self, kept: BTreeSet<WriteId>) {
+        self.kept_by_revert = Some(kept);
+    }
+
+    /// The cluster has healed.
+    pub(super) fn end_revert(&mut self) {
+        // Only a new timeline skips the sessions of an abandoned history.
+        if self.kept_by_revert.take().is_some() {
+            self.sessions.clear();
+        }
+    }
+
+    pub(super) fn is_reverting(&self) -> bool {
+        self.kept_by_revert.is_some()
+    }
+
+    fn may_be_abandoned(&self, id: WriteId) -> bool {
+        self.abandoned.contains(&id) || self.kept_by_revert.as_ref().is_some_and(|kept| !kept.contains(&id))
+    }
+
     pub(super) fn confirm(&mut self, id: WriteId) {
         self.confirmed.insert(id);
     }
@@ -155,7 +180,7 @@ impl History {
     }
 
     pub(super) fn record_session(&mut self, session: String) {
-        if let Some(session) = self.sessions.replace(session) {
+        if let Some(session) = self.sessions.replace(session).filter(|_| !self.is_reverting()) {
             self.report(Promise::TokensGrow, &format!("the ONCE session {session} was issued twice"));
         }
     }
@@ -184,6 +209,11 @@ impl History {
             return;
         }
         let is_lost = !write.follows(earlier);
+        // `check_lost_writes` checks that no node has dropped it.
+        if is_lost && self.may_be_abandoned(earlier.id) {
+            self.abandoned.insert(earlier.id);
+            return;
+        }
         // Without an arbiter, a region cannot know that it was removed. Another standby has confirmed the write, which must be listed.
         let removal = self.removals.get(&(write.host, earlier.timeline));
         if is_lost && !self.has_arbiter && removal.is_some_and(|at| *at < earlier.sent) {
@@ -243,7 +273,9 @@ impl History {
                 && (write.acknowledged <= last.sent || write.timeline != last.timeline)
         });
         let found = lost.find_map(|(write, epoch)| match holder(write.id) {
-            _ if *epoch >= last_epoch => Some(format!("{write} is lost, although no later fork has won")),
+            _ if *epoch >= last_epoch && !self.abandoned.contains(&write.id) => {
+                Some(format!("{write} is lost, although no later fork has won"))
+            }
             _ if self.listed.contains(&write.id) => None,
             Some(host) => Some(format!("{write} is lost and not listed, although {} had it", name(host))),
             None if self.given_up.contains(&write.id) => None,

@@ -2,15 +2,17 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_cluster::{BootstrapMode, Cluster, Fenced, Superseded};
-use quorate_replica::{RaftView, Secret};
+use quorate_replica::{Contradicted, RaftView, Secret};
 use quorate_sim::checkers::Promise;
 use quorate_sim::{CommandLine, SimHost};
 
 use super::clients::Client;
 use super::history::{TimelineId, WriteId};
+use super::volumes::VolumeCopy;
 use super::{MS, Operator, SECOND};
 
 /// A wall clock is wrong by less than this.
@@ -31,13 +33,16 @@ pub(super) struct Host {
     /// The writes that were found in its files.
     pub(super) has_stored: BTreeSet<WriteId>,
     pub(super) ships_backups: bool,
+    pub(super) copies: Vec<Rc<VolumeCopy>>,
     pub(super) restart_at: Option<Duration>,
     /// The error with which the node has last exited.
     pub(super) error: Option<String>,
     /// The operator has tried to remove it, or it has joined so recently that a fork may lack it.
     pub(super) may_be_removed: bool,
-    /// A fork has given it up. It never starts again, even if a later fork lists it.
+    /// A fork has given it up, or it has another history than the cluster. It never starts again, even if a later fork lists it.
     pub(super) is_superseded: bool,
+    /// Its volume was reverted, or a revert of others may have abandoned its history.
+    pub(super) was_in_revert: bool,
     pub(super) is_damaged: bool,
     /// Since the cluster last healed.
     pub(super) has_lost_power: bool,
@@ -75,10 +80,12 @@ impl Operator {
             voters: 0,
             has_stored: BTreeSet::new(),
             ships_backups: false,
+            copies: Vec::new(),
             restart_at: None,
             error: None,
             may_be_removed: true,
             is_superseded: false,
+            was_in_revert: false,
             is_damaged: false,
             has_lost_power: false,
             has_io_error: false,
@@ -221,10 +228,17 @@ impl Operator {
         let (host, cause) = (&mut self.hosts[n], error.get_ref());
         if cause.is_some_and(|cause| cause.is::<quorate_replica::Diverged>()) {
             self.history.report(Promise::EqualDigests, &event);
+        } else if let Some(contradicted) = Contradicted::of(error) {
+            if !host.was_in_revert {
+                self.history.report(Promise::Heals, &event);
+            }
+            host.restart_at = contradicted.needs_restart.then_some(now + 50 * MS);
+            host.is_superseded = true;
+            host.error = Some(error.to_string());
         } else if host.has_io_error || cause.is_some_and(|cause| cause.is::<Fenced>()) {
             host.restart_at = Some(now + 50 * MS);
         } else if host.may_be_removed || host.is_damaged || host.is_retired {
-            host.is_superseded = cause.is_some_and(|cause| cause.is::<Superseded>());
+            host.is_superseded |= cause.is_some_and(|cause| cause.is::<Superseded>());
             host.error = Some(error.to_string());
         } else {
             self.history.report(Promise::Heals, &event);

@@ -4,6 +4,7 @@
 //!
 //! - `hosts`: the machines, and their service manager.
 //! - `procedures`, `forks`: the runbooks. Those of `forks` start a timeline.
+//! - `volumes`: copies of volumes, and reverts to them.
 //! - `faults`, `disks`: faults of nodes and links, and file damage.
 //! - `clients`, `backups`: the workload, and continuous backups with their checker.
 //! - `history`: the checkers of writes, writers and tokens.
@@ -21,7 +22,10 @@ mod history;
 mod hosts;
 mod procedures;
 #[cfg(test)]
+mod rollback_tests;
+#[cfg(test)]
 mod tests;
+mod volumes;
 
 use std::ops::Range;
 use std::time::Duration;
@@ -136,6 +140,7 @@ impl Operator {
         self.start(first);
         self.hosts[first].line.bootstrap_mode = BootstrapMode::Never;
         self.run_for(SECOND);
+        self.copy_volumes(&[first]);
         self.join(EAST, east - 1, first);
         self.join(WEST, west, first);
         self.heal();

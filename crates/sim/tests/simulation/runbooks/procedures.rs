@@ -18,7 +18,7 @@ const REGION_NODES_MAX: usize = 4;
 /// The name, the weight with one region and with two, and the steps.
 type Procedure = (&'static str, [usize; 2], fn(&mut Operator));
 
-const PROCEDURES: [Procedure; 15] = [
+const PROCEDURES: [Procedure; 17] = [
     ("restart after an outage", [5, 3], Operator::restart_after_outage),
     ("replace a disk", [2, 1], Operator::replace_disk),
     ("add nodes", [2, 5], Operator::add_nodes),
@@ -33,6 +33,8 @@ const PROCEDURES: [Procedure; 15] = [
     ("quorate recover", [2, 1], Operator::recover_offline),
     ("restore", [1, 1], Operator::restore),
     ("restore --replace", [1, 1], Operator::restore_in_place),
+    ("revert volumes", [6, 4], Operator::revert_volumes),
+    ("restore all volumes", [1, 1], Operator::restore_volumes),
     ("an emergency command without an emergency", [1, 2], Operator::false_alarm),
 ];
 

@@ -1,0 +1,163 @@
+//! The [summary](crate::identity::position) of one shard's log, including the part that log compaction has removed.
+//!
+//! The positions of removed entries are in a file beside the snapshots. A node that installs a snapshot takes them from its leader.
+
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use quorate_env::{Disk, Op, Queue};
+use quorate_inject::{Bug, is_injected};
+use quorate_log::{IndexTerm, Log, ShardId};
+
+use crate::codec::{decode, encode};
+use crate::identity::position::{Position, SAMPLED_OFFSETS, summarize};
+
+/// The file has a CRC-32C, the cluster ID and the positions.
+const FILE: &str = ".history";
+const FILE_BYTES_MAX: usize = 64 << 10;
+
+pub(crate) struct LogSummary {
+    pub(super) log: Log,
+    pub(super) shard: ShardId,
+    disk: Arc<dyn Disk>,
+    /// The snapshot directory.
+    dir: PathBuf,
+    cluster: u64,
+    compacted: Mutex<Compacted>,
+}
+
+struct Compacted {
+    positions: Vec<Position>,
+    /// The last entry of a received snapshot, and the summary of its sender.
+    received: Option<(IndexTerm, Vec<Position>)>,
+}
+
+impl LogSummary {
+    /// Reads the stored positions. Those of an earlier cluster are ignored, because a recovery may have cut or emptied the log. Blocks.
+    pub(crate) fn open(log: Log, shard: ShardId, disk: Arc<dyn Disk>, dir: PathBuf, cluster: u64) -> Self {
+        let stored = read(&*disk, &dir.join(FILE)).filter(|(owner, _)| *owner == cluster);
+        let positions = stored.map(|(_, positions)| positions).unwrap_or_default();
+        Self {
+            log,
+            shard,
+            disk,
+            dir,
+            cluster,
+            compacted: Mutex::new(Compacted { positions, received: None }),
+        }
+    }
+
+    /// The position of an entry that is in the log.
+    pub(super) fn position(&self, index: u64) -> Option<Position> {
+        let (term, checksum) = self.log.term_and_checksum(self.shard, index)?;
+        Some(Position { index, term, checksum: Some(checksum) })
+    }
+
+    /// The summary of the entries up to `end`.
+    pub(super) fn up_to(&self, end: u64) -> Vec<Position> {
+        let state = self.log.state(self.shard);
+        let end = end.min(state.last.map_or(0, |(index, _)| index));
+        let purged = state.purged.map_or(0, |(index, _)| index);
+        let mut positions = self.compacted().positions.clone();
+        positions.retain(|position| position.index <= purged);
+        positions.extend(state.purged.map(|(index, term)| Position { index, term, checksum: None }));
+
+        let mut next = purged + 1;
+        while let Some(first) = self.position(next).filter(|_| next <= end) {
+            // All nodes must sample the same entries, so a term that began before the log counts from its stored start.
+            let stored_start = positions.iter().rev().take_while(|it| it.term == first.term).last();
+            let start = stored_start.unwrap_or(&first).index;
+            let last = self.end_of_term(first, end);
+            let sampled = SAMPLED_OFFSETS.iter().map(|offset| start + offset).filter(|index| *index < last);
+            positions.extend(sampled.chain([last]).filter_map(|index| self.position(index)));
+            next = last + 1;
+        }
+
+        positions.retain(|position| position.index <= end);
+        summarize(positions)
+    }
+
+    /// The last index up to `end` that has the term of `first`.
+    fn end_of_term(&self, first: Position, end: u64) -> u64 {
+        let mut low = first.index;
+        let mut high = end;
+        while low < high {
+            let middle = low + (high - low).div_ceil(2);
+            match self.log.term_of(self.shard, middle) == Some(first.term) {
+                true => low = middle,
+                false => high = middle - 1,
+            }
+        }
+        low
+    }
+
+    /// Notes the summary of the leader whose snapshot up to `last` is about to be installed.
+    pub(crate) fn expect_snapshot(&self, last: IndexTerm, mut positions: Vec<Position>) {
+        positions.retain(|position| position.index <= last.0);
+        self.compacted().received = Some((last, positions));
+    }
+
+    /// Keeps the positions up to `last`. Call it before the log drops these entries.
+    pub(crate) fn before_purge(&self, last: IndexTerm) {
+        if is_injected(Bug::CompactionForgetsHistory) {
+            return;
+        }
+        let (index, term) = last;
+        let is_repeated = self.log.state(self.shard).purged.is_some_and(|(purged, _)| purged >= index);
+        if is_repeated {
+            return;
+        }
+
+        let received = self.compacted().received.take_if(|(end, _)| *end == last);
+        let positions = match self.log.term_of(self.shard, index) == Some(term) {
+            true => self.up_to(index),
+            // A snapshot replaces the log, whose entries need not be those that the snapshot covers.
+            false => received.map(|(_, positions)| positions).unwrap_or_default(),
+        };
+
+        // The log itself stores where it was purged, so the file changes only with the terms.
+        let mut compacted = self.compacted();
+        let has_new_term = compacted.positions.last().map(|it| it.term) != Some(term);
+        if has_new_term || compacted.positions.len() != positions.len() {
+            self.store(&positions);
+        }
+        compacted.positions = positions;
+    }
+
+    fn store(&self, positions: &[Position]) {
+        let contents = encode(&(self.cluster, positions));
+        let checksum = crc32c::crc32c(&contents).to_le_bytes().to_vec();
+        let new: Arc<Path> = self.dir.join(format!("{FILE}.tmp")).into();
+        let ops = vec![
+            Op::Create { path: new.to_path_buf(), len: 0 },
+            Op::Write { path: new.clone(), offset: 0, bufs: vec![checksum.into(), contents] },
+            Op::Sync { path: new.clone() },
+            Op::Close { path: new.clone() },
+            Op::Rename { from: new.to_path_buf(), to: self.dir.join(FILE) },
+            Op::SyncDir { path: self.dir.clone() },
+        ];
+        let report = |result: std::io::Result<()>| {
+            if let Err(error) = result {
+                tracing::warn!(%error, "cannot store the positions of the compacted log");
+            }
+        };
+        self.disk.submit(Queue::Snapshot, ops, Box::new(report));
+    }
+
+    fn compacted(&self) -> MutexGuard<'_, Compacted> {
+        self.compacted.lock().expect("not poisoned")
+    }
+}
+
+fn read(disk: &dyn Disk, path: &Path) -> Option<(u64, Vec<Position>)> {
+    let file = disk.read(path, 0, FILE_BYTES_MAX).ok()?;
+    let intact =
+        file.split_first_chunk().filter(|(sum, contents)| **sum == crc32c::crc32c(contents).to_le_bytes());
+    if intact.is_none() {
+        tracing::warn!(
+            "{} is damaged: this node can compare only the entries in its log with other nodes",
+            path.display()
+        );
+    }
+    decode(intact?.1).ok()
+}

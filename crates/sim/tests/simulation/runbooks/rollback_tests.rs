@@ -1,0 +1,228 @@
+//! The shortest sequences in which reverted volumes meet nodes that have another history. Each fails with an injected bug.
+
+use std::panic::catch_unwind;
+
+use quorate_inject::{Bug, inject};
+
+use super::history::WriteId;
+use super::{MS, Operator, SECOND};
+
+/// Asserts that a scenario passes, and that it fails with each of the bugs.
+fn prove(scenario: fn(), bugs: &[Bug]) {
+    super::super::log_if_asked();
+    scenario();
+    for bug in bugs {
+        let _injected = inject(Some(*bug));
+        assert!(catch_unwind(scenario).is_err(), "{bug:?} is not caught");
+    }
+}
+
+fn cluster(east: usize, west: usize, config: &[(&'static str, &'static str)]) -> Operator {
+    let mut it = (0..).map(Operator::new).find(|it| it.arbiter.is_none()).expect("some seed fits");
+    it.config.retain(|(name, _)| *name != "log-keep-size");
+    it.config.extend(config);
+    it.create_cluster(east, west);
+    it
+}
+
+impl Operator {
+    fn revert_to_last_copies(&mut self, hosts: &[usize]) {
+        let copies = Vec::from_iter(
+            hosts.iter().map(|n| (*n, self.hosts[*n].copies.last().expect("it has a copy").clone())),
+        );
+        copies.iter().for_each(|(n, copy)| self.revert(*n, copy));
+        self.expect_loss(&copies);
+    }
+
+    /// Waits until a host has acknowledged another write.
+    fn next_write(&mut self, n: usize) -> WriteId {
+        let since = self.now();
+        let find = |it: &Self| it.history.latest(n).filter(|write| write.sent > since).map(|write| write.id);
+        assert!(self.run_until(15 * SECOND, |it| find(it).is_some()), "{}", self.describe());
+        find(self).expect("it was just found")
+    }
+
+    fn assert_has_write(&mut self, n: usize, id: WriteId) {
+        self.next_write(n);
+        assert!(
+            self.history.latest(n).is_some_and(|write| write.journal.contains(&id)),
+            "write {id:04x} is lost"
+        );
+    }
+
+    /// Asserts that a node stops for good, and that `other` serves and reports that, also after a restart.
+    fn assert_stops(&mut self, n: usize, other: usize) {
+        let has_stopped =
+            |it: &Self| it.hosts[n].is_superseded && it.hosts[n].restart_at.is_none() && !it.is_running(n);
+        assert!(self.run_until(10 * SECOND, has_stopped), "{}", self.describe());
+        self.restart(&[other]);
+        self.next_write(other);
+        let warnings =
+            self.hosts[other].sim.with_cluster(&self.world, |cluster| cluster.warnings().join("; "));
+        assert!(warnings.as_ref().is_some_and(|text| text.contains("has stopped")), "{warnings:?}");
+
+        self.start(n);
+        assert!(self.run_until(5 * SECOND, has_stopped), "{}", self.describe());
+    }
+
+    fn assert_lists(&mut self, n: usize, lost: WriteId, common: WriteId) {
+        assert!(self.read_disk(n).contains(&lost), "the log has lost the write");
+        assert!(self.history.listed.contains(&lost) && !self.history.listed.contains(&common));
+    }
+
+    fn leader_first(&self) -> [usize; 3] {
+        let leader =
+            (0..3).find(|n| self.view(*n).is_some_and(|view| view.is_leader)).expect("it has healed");
+        [0, 1, 2].map(|n| (leader + n) % 3)
+    }
+}
+
+#[test]
+fn an_older_copy_does_not_vote_however_often_it_starts() {
+    fn scenario(starts_alone: bool) {
+        let mut it = cluster(3, 0, &[]);
+        it.copy_volumes(&[1]);
+        it.restart(&[1]);
+        it.next_write(1);
+        it.run_for(SECOND);
+        it.stop(2);
+        let write = it.next_write(0);
+        it.kill(0);
+        it.revert_to_last_copies(&[1]);
+        for round in 0..3 {
+            if round == 2 || !starts_alone {
+                it.start(2);
+            }
+            it.restart(&[1]);
+            it.run_for(3 * SECOND);
+        }
+        it.start(0);
+        it.assert_has_write(2, write);
+        it.assert_stops(1, 2);
+    }
+    prove(|| scenario(false), &[Bug::RestartForgetsRefusal]);
+    prove(|| scenario(true), &[Bug::RestartForgetsRefusal]);
+}
+
+#[test]
+fn a_short_log_stays_distrusted_until_it_has_caught_up() {
+    let scenario = || {
+        let mut it = cluster(3, 0, &[]);
+        let [leader, copied, behind] = it.leader_first();
+        it.copy_volumes(&[copied]);
+        it.stop(behind);
+        let write = it.next_write(leader);
+        it.revert_to_last_copies(&[copied]);
+        it.start(copied);
+        it.run_for(SECOND);
+        it.kill(leader);
+        it.restart(&[copied, behind]);
+        it.run_for(4 * SECOND);
+        it.start(leader);
+        it.assert_has_write(copied, write);
+
+        // Then it votes again, also after a restart.
+        it.run_for(3 * SECOND);
+        it.kill(leader);
+        it.stop(copied);
+        it.start(copied);
+        it.assert_has_write(copied, write);
+    };
+    prove(scenario, &[Bug::RestartForgetsRefusal]);
+}
+
+#[test]
+fn the_first_node_from_before_the_others_joined_stops_and_lists_its_writes() {
+    fn scenario(has_restarted: bool) {
+        let mut it = cluster(3, 0, &[]);
+        if has_restarted {
+            it.restart(&[0]);
+        }
+        let present = it.next_write(0);
+        it.revert_to_last_copies(&[0]);
+        it.cut_off(&[0], true);
+        it.start(0);
+        let only_on_copy = it.next_write(0);
+        it.cut_off(&[], true);
+        it.assert_stops(0, 1);
+        it.assert_lists(0, only_on_copy, it.history.writes()[0].id);
+        it.assert_has_write(2, present);
+    }
+    prove(|| scenario(true), &[Bug::CopyIsNotInformed]);
+    prove(|| scenario(false), &[Bug::LeaderHistoryUnchecked]);
+}
+
+/// All nodes but the last are reverted while it is down. Returns a write that only it has, and one that all have.
+fn abandon_last_node(it: &mut Operator, restarts: usize) -> (WriteId, WriteId) {
+    let last = it.hosts.len() - 1;
+    let others = Vec::from_iter(0..last);
+    let common = it.next_write(0);
+    it.run_for(100 * MS);
+    it.copy_volumes(&others);
+    for _ in 0..restarts {
+        it.restart(&others);
+        it.next_write(last);
+    }
+    let abandoned = it.next_write(last);
+    it.run_for(2 * SECOND);
+    it.world.power_loss(it.hosts[last].sim.machine());
+    it.revert_to_last_copies(&others);
+    it.restart(&others);
+    it.next_write(0);
+    (abandoned, common)
+}
+
+#[test]
+fn a_node_keeps_the_writes_that_a_reverted_majority_lacks() {
+    fn scenario(west: usize, restarts: usize) {
+        let mut it = cluster(3, west, &[]);
+        let (abandoned, common) = abandon_last_node(&mut it, restarts);
+        let newer = it.next_write(1);
+        it.start(2 + west);
+        it.assert_stops(2 + west, 0);
+        it.assert_lists(2 + west, abandoned, common);
+        it.assert_has_write(0, newer);
+    }
+    prove(|| scenario(0, 0), &[Bug::CommitIndexForgotten]);
+    prove(|| scenario(1, 0), &[Bug::LeaderHistoryUnchecked]);
+    // The returning voter has the highest term, and knows later starts of the others.
+    prove(|| scenario(0, 2), &[]);
+}
+
+#[test]
+fn a_snapshot_does_not_replace_another_history() {
+    let scenario = || {
+        let mut it = cluster(3, 0, &[("log-keep-size", "0"), ("follower-log-max", "1mb")]);
+        let (abandoned, common) = abandon_last_node(&mut it, 0);
+        it.run_for(8 * SECOND);
+        for _ in 0..2 {
+            let end = it.view(0).expect("it runs").last;
+            it.call(0, &format!("SET large {}", "x".repeat(2 << 20)));
+            it.events.clear();
+            (0..2).for_each(|n| _ = it.call(n, "SAVE"));
+            it.run_until(5 * SECOND, |it| (0..2).all(|n| it.view(n).is_some_and(|view| view.purged > end)));
+        }
+        it.run_for(SECOND);
+        it.restart(&[0, 1]);
+        it.next_write(0);
+        it.start(2);
+        it.assert_stops(2, 0);
+        it.assert_lists(2, abandoned, common);
+    };
+    prove(scenario, &[Bug::CompactionForgetsHistory]);
+}
+
+#[test]
+fn a_power_loss_of_the_voters_loses_nothing_that_the_standby_has() {
+    let scenario = || {
+        let mut it = cluster(3, 1, &[]);
+        it.call(0, "CONFIG SET appendfsync everysec").expect("it serves");
+        for _ in 0..8 {
+            let write = it.next_write(3);
+            (0..3).for_each(|n| it.world.power_loss(it.hosts[n].sim.machine()));
+            it.restart(&[0, 1, 2]);
+            it.assert_has_write(0, write);
+        }
+    };
+    prove(scenario, &[Bug::LearnerAheadOfFsync]);
+}
