@@ -57,16 +57,21 @@ pub(crate) fn write_op(dir: &Path, shards: &BTreeMap<ShardId, Shard>) -> Option<
     })
 }
 
-/// Gives the recovered shards their stored commit indexes. Damaged marks are ignored.
-pub(crate) fn load(disk: &dyn Disk, dir: &Path, shards: &mut BTreeMap<ShardId, Shard>) -> io::Result<()> {
+/// The intact marks in a log directory, including those of entries that a damaged log no longer has. Blocks.
+pub fn stored_commits(disk: &dyn Disk, dir: &Path) -> io::Result<BTreeMap<ShardId, IndexTerm>> {
     let path = Watermark::path(dir);
     let len = disk.len(&path)?.unwrap_or(0).saturating_sub(MARKS_AT) as usize;
     if len == 0 || is_injected(Bug::CommitIndexForgotten) {
-        return Ok(());
+        return Ok(BTreeMap::new());
     }
-
     let bytes = read_full(disk, &path, MARKS_AT, len.min(SHARDS_MAX * MARK_BYTES))?;
-    for (id, (index, term)) in bytes.chunks_exact(MARK_BYTES).filter_map(decode) {
+    // A shorter list leaves older marks behind it, so the first mark of a shard counts.
+    Ok(bytes.chunks_exact(MARK_BYTES).rev().filter_map(decode).collect())
+}
+
+/// Gives the recovered shards their stored commit indexes.
+pub(crate) fn load(disk: &dyn Disk, dir: &Path, shards: &mut BTreeMap<ShardId, Shard>) -> io::Result<()> {
+    for (id, (index, term)) in stored_commits(disk, dir)? {
         let Some(shard) = shards.get_mut(&id) else { continue };
         // A crash or a rewind may have removed the entry. The earlier entries of its term are committed too.
         let index = index.min(shard.last().map_or(0, |(last, _)| last));

@@ -93,6 +93,8 @@ pub(crate) struct SubmitContext {
     pub(crate) run: Option<RunFile>,
     /// The operations of the control operation on the `votes` file.
     pub(crate) vote_ops: Vec<Op>,
+    /// The last write of the commit marks, at a clean shutdown.
+    pub(crate) marks: Option<Op>,
 }
 
 /// The disk operations of a group.
@@ -147,6 +149,7 @@ impl Writer {
         if context.sync && (group.sync || !is_injected(Bug::SkipFsync)) {
             self.sync(&mut built);
         }
+        built.ops.extend(context.marks.take());
         self.advance_watermark(group, context.durable, &mut built);
         match group.control {
             Some(ControlOp::SetDurability(Durability::Always)) => self.replace_run(context, &mut built),

@@ -44,6 +44,7 @@ mod state;
 mod votes;
 mod watermark;
 
+pub use commit_marks::stored_commits;
 pub use entry::{Entry, IndexTerm, PAYLOAD_BYTES_MAX, SHARDS_MAX, ShardId, ShardState};
 pub use log::{Log, PendingRead};
 pub use options::{Durability, Options};

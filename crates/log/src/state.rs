@@ -467,8 +467,14 @@ impl LogState {
     fn context(&mut self, group: &Group) -> SubmitContext {
         let sync = group.sync || self.options.durability == Durability::Always;
         let prepared = if uses_prepared(group) { self.prepared.take() } else { None };
-        let mut context =
-            SubmitContext { durable: self.durable, sync, prepared, run: None, vote_ops: Vec::new() };
+        let mut context = SubmitContext {
+            durable: self.durable,
+            sync,
+            prepared,
+            run: None,
+            vote_ops: Vec::new(),
+            marks: None,
+        };
         let Some(control) = group.control else { return context };
         let mut run = self.run.clone();
         match control {
@@ -485,7 +491,7 @@ impl LogState {
             ControlOp::RewriteControlFiles => context.vote_ops = self.votes.replace_ops(&self.dir),
             // A corrupt log does not shut down cleanly. Its `run` file stays unchanged.
             ControlOp::Close if self.damage.is_some() => return context,
-            ControlOp::Close => {}
+            ControlOp::Close => context.marks = commit_marks::write_op(&self.dir, &self.shards),
         }
         context.run = Some(run);
         context

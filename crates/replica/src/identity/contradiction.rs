@@ -9,7 +9,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+use quorate_env::Instant;
 use quorate_inject::{Bug, is_injected};
 use serde::{Deserialize, Serialize};
 
@@ -18,6 +20,8 @@ use crate::types::NodeId;
 
 /// A data directory remembers this many of its runs.
 const RUNS_MAX: usize = 64;
+/// A conflict that has not recurred for this long is no longer reported.
+const OPEN_CONFLICT_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// The recent runs of a data directory. Unlike its start count, they do not repeat after a rollback.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -75,6 +79,13 @@ impl Cause {
              \"Volume restore\""
         )
     }
+}
+
+fn open_conflict_warning(own: NodeId, other: NodeId) -> String {
+    format!(
+        "nodes {own} and {other} have different histories, because a data directory was restored from an older copy. Both may have \
+         acknowledged writes. Start all voters. If the cluster then has no leader, follow the runbook \"Volume restore\""
+    )
 }
 
 /// The stored reason why a node does not start.
@@ -189,10 +200,36 @@ impl Identity {
         self.update(|file| file.stopped_members = stopped);
     }
 
-    /// A warning for each member that cannot continue.
+    /// Notes that a member has another history, and that this node continues.
+    pub(crate) fn note_open_conflict(&self, id: NodeId) {
+        if self.incarnation_of(id).is_some()
+            && self.known().open_conflicts.insert(id, Instant::now()).is_none()
+        {
+            tracing::error!("{}", open_conflict_warning(self.node_id(), id));
+        }
+    }
+
+    /// Makes the runs of a recovered data directory follow the last one that its own log records, which it may lack. Blocks.
+    pub(crate) fn continue_after_start(&self, recorded: u64) -> io::Result<()> {
+        let mut stored = self.stored();
+        stored.start = stored.start.max(recorded);
+        stored.runs = RunHistory::default();
+        stored.save(&self.env, &self.path)
+    }
+
+    /// A warning for each member that cannot continue, or has another history.
     #[must_use]
     pub fn contradiction_warnings(&self) -> Vec<String> {
-        self.stopped_members().into_iter().map(|(id, cause)| cause.explain(id)).collect()
+        let stopped = self.stopped_members();
+        let mut open = self.known().open_conflicts.clone();
+        open.retain(|id, seen| {
+            seen.elapsed() < OPEN_CONFLICT_AGE_MAX
+                && !stopped.contains_key(id)
+                && self.incarnation_of(*id).is_some()
+        });
+
+        let open = open.into_keys().map(|id| open_conflict_warning(self.node_id(), id));
+        stopped.into_iter().map(|(id, cause)| cause.explain(id)).chain(open).collect()
     }
 
     /// Changes the identity. The change holds for this run even if the disk fails. Blocks, unless nothing changes.

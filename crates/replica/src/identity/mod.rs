@@ -45,6 +45,8 @@ use timeline::Timeline;
 const FILE: &str = "identity";
 /// Frozen, because release 9da9938 treats any other format as damage. Add new fields with a default instead.
 const FORMAT: u32 = 1;
+/// The format while the file has a contradiction. Earlier releases would ignore that field and vote, but they refuse this format.
+const FORMAT_STOPPED: u32 = 1001;
 /// The identity file has only a few lines, so a larger file is invalid.
 const FILE_BYTES_MAX: usize = 64 << 10;
 
@@ -160,6 +162,8 @@ struct KnownMembers {
     seen: BTreeMap<NodeId, RunId>,
     /// Runs that were admitted although it was unknown whether the member's previous run is still alive.
     undecided: BTreeMap<NodeId, RunId>,
+    /// When each node has last shown another history without either node stopping. The two logs store that conflict.
+    open_conflicts: BTreeMap<NodeId, Instant>,
     /// The highest cluster version that each peer reported in its handshake.
     newest: BTreeMap<NodeId, u16>,
 }
@@ -895,7 +899,9 @@ impl Identity {
 
 impl IdentityFile {
     fn save(&self, env: &Env, path: &Path) -> io::Result<()> {
-        let text = serde_json::to_string(self).expect("encoding to memory cannot fail");
+        let format = if self.contradiction.is_some() { FORMAT_STOPPED } else { FORMAT };
+        let text =
+            serde_json::to_string(&Self { format, ..self.clone() }).expect("encoding to memory cannot fail");
         let content = format!("{text}\n{:08x}\n", crc32c::crc32c(text.as_bytes()));
         let new: Arc<Path> = path.with_extension("new").into();
         let dir = path.parent().expect("the file is in the data directory").to_path_buf();
@@ -933,7 +939,7 @@ fn parse(path: &Path, bytes: &[u8]) -> io::Result<IdentityFile> {
     }
     let not_json = |e: serde_json::Error| damaged(path, &e.to_string());
     match serde_json::from_str::<Head>(json).map_err(not_json)?.format {
-        FORMAT => serde_json::from_str(json).map_err(not_json),
+        FORMAT | FORMAT_STOPPED => serde_json::from_str(json).map_err(not_json),
         found => {
             Err(other_version(format!("{} has format {found}, this version reads {FORMAT}", path.display())))
         }
@@ -943,8 +949,8 @@ fn parse(path: &Path, bytes: &[u8]) -> io::Result<IdentityFile> {
 fn damaged(path: &Path, why: &str) -> io::Error {
     let text = format!(
         "{} is damaged: {why}. Without it the node cannot prove which member it is: if other nodes have the data, remove the member \
-         from the cluster (QUORATE NODE REMOVE) and join again with an empty data directory. Otherwise keep the directory, and put the \
-         file back from a copy or restore a backup",
+         from the cluster (QUORATE NODE REMOVE) and join again with an empty data directory. Otherwise keep the directory, and restore \
+         a backup, or put the file back from a copy and run `quorate recover`",
         path.display()
     );
     io::Error::new(io::ErrorKind::InvalidData, text)

@@ -56,7 +56,12 @@ pub(crate) fn on_disk(
         let entries = log.read(ShardId(0), read + 1..u64::MAX, READ_BYTES)?;
         let Some(last) = entries.last() else { return Ok(runs) };
         read = last.index;
-        runs.extend(entries.iter().flat_map(in_entry));
+        for (id, run) in entries.iter().flat_map(in_entry) {
+            // An older copy that leads may have recorded a lower start count afterwards.
+            if runs.get(&id).is_none_or(|(start, _)| *start <= run.0) {
+                runs.insert(id, run);
+            }
+        }
     }
 }
 

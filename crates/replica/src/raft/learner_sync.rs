@@ -27,7 +27,7 @@ pub(super) struct LearnerSync {
 impl LearnerSync {
     /// Returns when the member may get the entries up to `index`.
     pub(super) async fn wait_for(&self, index: u64) -> io::Result<()> {
-        if is_injected(Bug::LearnerAheadOfFsync) {
+        if is_injected(Bug::LearnerAheadOfFsync) || is_injected(Bug::LearnerAheadOfOnlyVoter) {
             return Ok(());
         }
         while !self.is_voter() && self.log.awaits_periodic_sync(self.shard, index) {

@@ -33,7 +33,7 @@ mod empty_copy;
 pub(crate) mod forced_membership;
 pub(crate) mod forwarder;
 pub(crate) mod heartbeat;
-mod history;
+pub(crate) mod history;
 pub(crate) mod hot_keys;
 mod large_writes;
 pub(crate) mod leader_lease;

@@ -13,6 +13,7 @@ use quorate_log::ShardId;
 
 use super::consensus::Consensus;
 use super::rpc_server::RpcServer;
+use crate::codec::encode;
 use crate::snapshot::{Pin, metadata_only};
 use crate::transport::handshake::AuthenticatedCaller;
 use crate::transport::repair::{GoodCopy, RepairRequest, read_request, respond};
@@ -38,6 +39,11 @@ impl RpcServer {
                     Some(server) => server.snapshot_from(index, is_for_witness).await?.unzip(),
                     None => (None, None),
                 }
+            }
+            RepairRequest::History { shard } => {
+                let server = if shard == 0 { Some(self.clone()) } else { self.shards.get(ShardId(shard)) };
+                let report = server.map(|server| server.history.report_to(caller.hello.from));
+                (report.map(|report| GoodCopy::Bytes(encode(&report.positions))), None)
             }
             RepairRequest::MayDiscard => {
                 let others = (1..).map_while(|shard| self.shards.get(ShardId(shard)));

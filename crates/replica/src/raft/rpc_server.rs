@@ -352,6 +352,11 @@ impl RpcServer {
                             continue;
                         }
                     };
+                    // The candidate has made this request before the handshake showed it the version of this node.
+                    if matches!(request, Request::Vote(_)) && exchanges_reports(&self.identity, from.max_level) {
+                        let _ = tx.try_send((id, None, Response::Failed("the request has no history".to_owned())));
+                        continue;
+                    }
                     if matches!(request, Request::ReadIndex) {
                         server.peers.note_waiting(from.id);
                     }
@@ -401,9 +406,7 @@ impl RpcServer {
     async fn handle_request(&self, request: Request) -> Response {
         let failed = |e: &dyn std::fmt::Display| Response::Failed(e.to_string());
         let request = match request {
-            Request::Campaign { request, is_pre_vote, history }
-                if is_injected(Bug::TruncateCommitted) || self.history.may_vote_for(&history) =>
-            {
+            Request::Campaign { request, is_pre_vote, history } if self.history.may_vote_for(&history) => {
                 Request::for_vote(request, is_pre_vote)
             }
             other => other,

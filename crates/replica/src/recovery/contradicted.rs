@@ -2,8 +2,10 @@
 //!
 //! The node lists the writes that only it has, informs the other members, and exits. It changes neither its log nor its snapshots.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::join_all;
 use quorate_env::Env;
@@ -15,14 +17,17 @@ use super::rewind::lost_writes::History;
 use crate::identity::Identity;
 use crate::identity::contradiction::Contradicted;
 use crate::identity::secret::Secret;
+use crate::identity::timeline::Transition;
 use crate::raft::timelines::TimelineClient;
 use crate::transport::history::HistoryReport;
+
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a node does not start.
 pub struct RefusedStart {
     /// The contradiction, with the remedy.
     pub error: io::Error,
-    /// Whether the cluster serves, and no longer lists the node.
+    /// Whether the cluster has continued without the node as a member.
     pub is_removed: bool,
 }
 
@@ -43,7 +48,8 @@ pub async fn refuse_start(
     )
     .await;
     let is_removed =
-        reports.iter().flatten().any(|other| other.quorum.is_serving && other.receiver.is_none());
+        reports.iter().flatten().any(|other| other.quorum.is_serving && other.receiver.is_none())
+            || is_replaced(&client, identity, &addresses).await;
 
     if let Some(common) = contradiction.common {
         match list_writes_after(env, identity, common) {
@@ -54,6 +60,14 @@ pub async fn refuse_start(
     Some(RefusedStart {
         error: Contradicted::error(identity.node_id(), contradiction.cause, false),
         is_removed,
+    })
+}
+
+/// Whether a recovery has started a timeline without this node.
+async fn is_replaced(client: &TimelineClient, identity: &Identity, addresses: &BTreeSet<String>) -> bool {
+    let reports = join_all(addresses.iter().map(|addr| client.announce("", addr, REQUEST_TIMEOUT))).await;
+    reports.iter().flatten().any(|other| {
+        identity.transition_to(other.announcement.cluster, other.timeline(), true) == Some(Transition::Stop)
     })
 }
 

@@ -37,7 +37,7 @@ use super::rewind::lost_writes::History;
 use crate::codec::{EntryKind, decode_entry, decode_vote, encode_entry, v5};
 use crate::durable::durable;
 use crate::identity::timeline::fork_term;
-use crate::identity::{Identity, IdentityFile};
+use crate::identity::{Identity, IdentityFile, start_records};
 use crate::raft::regions::terms_of;
 use crate::raft::shard_bootstrap::init_log;
 use crate::raft::timelines::logged_level;
@@ -283,8 +283,19 @@ pub async fn accept_loss_replacing(
         force_only_voter(env, dir, &log, shard, me, term).await?;
     }
     let last = force_only_voter(env, dir, &log, SHARD, me, term).await?;
+    // If the snapshot is unreadable, the next start reports that.
+    identity.continue_after_start(recorded_start(env, dir, &log, me.0).unwrap_or(0))?;
     close_trusted(&log).await?;
     Ok(NewCluster { cluster, node_id: me.0, last, cut })
+}
+
+/// The last start of a node that its own snapshot and log record, or 0.
+fn recorded_start(env: &Env, dir: &Path, log: &Log, id: NodeId) -> io::Result<u64> {
+    let snapshots = snapshots_of(env, dir, log, SHARD)?;
+    let (meta, file) = snapshots.newest()?.unzip();
+    let covered = meta.and_then(|meta| meta.last_log_id).map_or(0, |last| last.index);
+    let runs = start_records::on_disk(&snapshots, file.as_ref(), log, covered)?;
+    Ok(runs.get(&id).map_or(0, |(start, _)| *start))
 }
 
 /// The term of a timeline that starts from this directory now. It exceeds `used`.

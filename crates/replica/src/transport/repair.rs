@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::frame::{FRAME_BYTES_MAX, read_small};
 use super::handshake::{self, AuthenticatedCaller};
+use super::history::exchanges_reports;
 use super::identify::send;
 use super::{Class, Denied, Dialer, HANDSHAKE_BYTES_MAX};
 use crate::codec::{decode, encode};
@@ -38,6 +39,8 @@ pub(crate) enum RepairRequest {
     Snapshot { shard: u32, index: u64, is_for_witness: bool },
     /// One byte for each shard: 1 if the responding node has every committed entry, whatever the caller's log contains.
     MayDiscard,
+    /// The summary of the committed entries. Only for binaries that support cluster version 9.
+    History { shard: u32 },
 }
 
 /// The contents of a response.
@@ -61,6 +64,15 @@ impl Download {
         let bytes = receive(&mut self.stream, FRAME_BYTES_MAX).await?;
         self.left = self.left.checked_sub(bytes.len() as u64).ok_or(io::ErrorKind::InvalidData)?;
         Ok(Some(bytes.into()))
+    }
+
+    /// All remaining bytes.
+    pub(crate) async fn into_bytes(mut self) -> io::Result<Bytes> {
+        let mut all = Vec::new();
+        while let Some(bytes) = self.next().await? {
+            all.extend_from_slice(&bytes);
+        }
+        Ok(all.into())
     }
 }
 
@@ -110,7 +122,11 @@ impl Dialer {
         };
         let (peer, mut stream) =
             timeout(CONNECT_TIMEOUT, connect).await.map_err(|_| io::ErrorKind::TimedOut)??;
-        if peer.extension.is_none_or(|extension| extension.newest < SINCE_LEVEL) {
+        let is_known = |level| match request {
+            RepairRequest::History { .. } => exchanges_reports(&self.identity, level),
+            _ => level >= SINCE_LEVEL,
+        };
+        if !peer.extension.is_some_and(|extension| is_known(extension.newest)) {
             return Ok(None);
         }
         send(&mut stream, &encode(&request)).await?;

@@ -201,6 +201,7 @@ fn killed_behind_the_rename(seed: u64) -> Vec<Violation> {
 /// The bug that each scenario is for.
 pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::LearnerAheadOfOnlyVoter, only_voter_loses_power, 3),
+    (Bug::LearnerAheadOfFsync, voters_lose_power_beside_a_learner, 12),
     (Bug::RecoveringVotersAwaitOldLeader, transfer_among_recovering_voters, 3),
     (Bug::LogKeptForever, slow_follower, 1),
     (Bug::SnapshotRequestedOnce, snapshot_due_behind_a_slow_one, 1),
@@ -220,6 +221,18 @@ fn only_voter_loses_power(seed: u64) -> Vec<Violation> {
     lab.c.start(1);
     lab.run_for(3 * SECOND);
     lab.write_on_each(&[1, 2], "k")
+}
+
+/// Three voters lose their unsynced entries, while a learner keeps running.
+fn voters_lose_power_beside_a_learner(seed: u64) -> Vec<Violation> {
+    let mut lab =
+        Lab::new(seed, 4, Settings { learners: 1, ..Settings::default() }.with("appendfsync", "everysec"));
+    let line = lab.connect(4);
+    (0..50).for_each(|_| _ = lab.call_unrecorded(line, &[b"INCR", b"n"]));
+    (1..=3).for_each(|n| lab.c.power_loss(n));
+    (1..=3).for_each(|n| lab.c.start(n));
+    lab.run_for(3 * SECOND);
+    lab.write_on_each(&[1, 4], "k")
 }
 
 /// All nodes lose power. The new leader transfers leadership while all voters are still recovering.

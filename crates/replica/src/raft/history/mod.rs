@@ -71,6 +71,10 @@ impl History {
     }
 
     pub(super) fn record_commit(&self, index: u64) {
+        // The checkers must see the loss that these bugs cause, which the commit index would prevent.
+        if [Bug::TruncateCommitted, Bug::StartsKnownOnceApplied].into_iter().any(is_injected) {
+            return;
+        }
         self.summary.log.record_commit(self.summary.shard, index);
     }
 
@@ -209,38 +213,24 @@ impl History {
         Err(io::Error::other(format!("the leader has another history at entry {index}")))
     }
 
-    /// The first index at which another log has replaced a committed entry of this one, or collides with any of its entries.
     fn first_conflict(&self, other: &[Position]) -> Option<u64> {
-        if is_injected(Bug::LeaderHistoryUnchecked) {
-            return None;
-        }
-        // Read first: the entries up to this index no longer change.
-        let committed = self.committed();
-        let mut own = self.summary.up_to(u64::MAX);
-        let compared = other.iter().map(|position| position.index).chain([committed]);
-        own.extend(compared.filter_map(|index| self.summary.position(index)));
-        let mut own = sorted(own);
-        let collision = first_collision(&own, other);
-
-        // A forced recovery may have replaced committed entries of the terms before it.
-        let forced_term = self.identity.proposal_floor();
-        own.retain(|position| position.index <= committed && position.term >= forced_term);
-        let other = &other[other.partition_point(|position| position.term < forced_term)..];
-        collision.into_iter().chain(first_term_conflict(&own, other)).min()
+        self.summary.first_conflict(other, self.identity.proposal_floor())
     }
 
     fn resolve_conflict(&self, other: &HistoryReport, index: u64) {
         let own = self.quorum();
-        let other_stops = self.knows_run_missing_in(other)
-            && older_copy_yields_to(other.quorum, other.quorum.is_serving, own);
-        if !other_stops && yields_to(own, other.quorum) {
+        let other_stops = self.knows_run_missing_in(other) && older_copy_yields_to(other.quorum, true, own);
+        if !other_stops && yields_to(own, other.quorum, index) {
             self.stop(Cause::OtherHistory { shard: self.summary.shard.0, index }, other);
+        } else {
+            self.identity.note_open_conflict(other.node);
         }
     }
 
     fn stop_if_older_copy(&self, other: &HistoryReport) {
-        let has_served = self.freshness.age().is_some();
-        if self.lacks_run_known_to(other) && older_copy_yields_to(self.quorum(), has_served, other.quorum) {
+        // Committed entries that the other node lacks were served in an earlier run.
+        let has_served = || self.freshness.age().is_some() || self.first_conflict(&other.positions).is_some();
+        if self.lacks_run_known_to(other) && older_copy_yields_to(self.quorum(), has_served(), other.quorum) {
             self.stop(Cause::OlderCopy, other);
         }
     }

@@ -10,7 +10,9 @@ use quorate_inject::{Bug, is_injected};
 use quorate_log::{IndexTerm, Log, ShardId};
 
 use crate::codec::{decode, encode};
-use crate::identity::position::{Position, SAMPLED_OFFSETS, summarize};
+use crate::identity::position::{
+    Position, SAMPLED_OFFSETS, first_collision, first_term_conflict, sorted, summarize,
+};
 
 /// The file has a CRC-32C, the cluster ID and the positions.
 const FILE: &str = ".history";
@@ -75,6 +77,26 @@ impl LogSummary {
 
         positions.retain(|position| position.index <= end);
         summarize(positions)
+    }
+
+    /// The first index at which another log has replaced a committed entry of this one, or collides with any of its entries.
+    ///
+    /// A forced recovery may have replaced committed entries of the terms before `forced_term`.
+    pub(crate) fn first_conflict(&self, other: &[Position], forced_term: u64) -> Option<u64> {
+        if is_injected(Bug::LeaderHistoryUnchecked) {
+            return None;
+        }
+        // Read first: the entries up to this index no longer change.
+        let committed = self.log.committed(self.shard);
+        let mut own = self.up_to(u64::MAX);
+        let compared = other.iter().map(|position| position.index).chain([committed]);
+        own.extend(compared.filter_map(|index| self.position(index)));
+        let mut own = sorted(own);
+        let collision = first_collision(&own, other);
+
+        own.retain(|position| position.index <= committed && position.term >= forced_term);
+        let other = &other[other.partition_point(|position| position.term < forced_term)..];
+        collision.into_iter().chain(first_term_conflict(&own, other)).min()
     }
 
     /// The last index up to `end` that has the term of `first`.

@@ -6,10 +6,12 @@
 //! - Failing that, the log is cut at the damage, but only while the other nodes certainly have every committed entry (R141). The node is
 //!   then a [recovering voter](crate::raft::recovering_voter).
 //! - A lost snapshot is replaced by one that covers at least as much as the node has acknowledged (R142).
+//! - Neither happens if another node has a different history, which `history` checks.
 //!
 //! A node that waits for a good copy serves its own intact data meanwhile, so all nodes can be damaged at once. This file repairs the log.
 //! `snapshots` repairs the snapshots, `peers` talks to the other nodes, and `quarantine` keeps what a repair drops.
 
+mod history;
 mod peers;
 mod quarantine;
 mod snapshots;
@@ -20,9 +22,10 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use futures_util::future::try_join_all;
 use quorate_env::{Env, Listener, LocalBoxFuture};
 use quorate_inject::{Bug, is_injected};
-use quorate_log::{Damage, DamagedEntry, Log, Options, Patch, Recovery, Remedy};
+use quorate_log::{Damage, DamagedEntry, Log, Options, Patch, Recovery, Remedy, stored_commits};
 
 use crate::durable::durable;
 use crate::identity::Identity;
@@ -100,7 +103,15 @@ impl Repair {
                         .integrity()
                         .repaired(&damage, format_args!("the entry was copied from {peer}"));
                 }
-                Some(None) => return self.discard(&dir, options, &damage).await,
+                Some(None) => {
+                    let peers = self.peers.client(None);
+                    let marks = stored_commits(&*disk, &dir)?.into_iter();
+                    try_join_all(
+                        marks.map(|(shard, mark)| self.check_history(&peers, &log, shard, Some(mark))),
+                    )
+                    .await?;
+                    return self.discard(&dir, options, &damage).await;
+                }
             }
         }
     }
@@ -143,12 +154,7 @@ async fn fetch_entry(peers: &peers::Client, damaged: Option<&DamagedEntry>) -> O
     let damaged = damaged?;
     let request =
         RepairRequest::Entry { shard: damaged.shard.0, index: damaged.entry.0, term: damaged.entry.1 };
-    let receive = async |mut download: crate::transport::repair::Download| {
-        let mut payload = Vec::new();
-        while let Some(bytes) = download.next().await? {
-            payload.extend_from_slice(&bytes);
-        }
-        Ok(damaged.patch(payload.into()))
-    };
+    let receive =
+        async |download: crate::transport::repair::Download| Ok(damaged.patch(download.into_bytes().await?));
     peers.first(request, receive).await
 }

@@ -100,25 +100,27 @@ impl RepairPeers {
         recorded.lines().map(str::to_owned).chain(self.join.iter().filter(|_| !is_alone).cloned()).collect()
     }
 
+    /// A client for one peer, or for all.
+    pub(super) fn client(&self, only: Option<&str>) -> Client {
+        let keyring = Keyring::open(&self.env, &self.identity, self.secret.clone());
+        let addrs = only.map_or_else(|| self.addrs(), |addr| [addr.to_owned()].into());
+        Client { dialer: Dialer { env: self.env.clone(), identity: self.identity.clone(), keyring }, addrs }
+    }
+
     /// Repeats `attempt` until it succeeds, and serves other nodes meanwhile. Returns `None` at once if no peer is known.
     pub(super) async fn wait_for<T>(
         &mut self,
         damage: &impl Display,
         attempt: impl AsyncFn(&Client) -> Option<T>,
     ) -> io::Result<Option<T>> {
-        let addrs = self.addrs();
-        if addrs.is_empty() {
+        let client = self.client(None);
+        if client.addrs.is_empty() {
             return Ok(None);
         }
         tracing::warn!("found damaged data, and asking the other nodes for a good copy: {damage}");
         let listener = match &mut self.listener {
             Some(listener) => listener,
             none => none.insert(self.env.net.listen_nodes(self.bus, listening()).await?),
-        };
-        let keyring = Keyring::open(&self.env, &self.identity, self.secret.clone());
-        let client = Client {
-            dialer: Dialer { env: self.env.clone(), identity: self.identity.clone(), keyring },
-            addrs,
         };
         let attempts = async {
             let mut warned = Instant::now();
@@ -179,7 +181,7 @@ async fn serve_one(mut stream: Stream, Dialer { env, identity, keyring }: &Diale
             let is_good = env.disk.len(&mark)?.is_none();
             newest.filter(|(last, _)| is_good && last.0 >= index).map(|(_, file)| GoodCopy::File(file))
         }
-        RepairRequest::Snapshot { .. } | RepairRequest::MayDiscard => None,
+        RepairRequest::Snapshot { .. } | RepairRequest::MayDiscard | RepairRequest::History { .. } => None,
     };
     respond(env, &mut stream, copy).await
 }

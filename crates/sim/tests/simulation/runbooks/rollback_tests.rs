@@ -1,7 +1,9 @@
 //! The shortest sequences in which reverted volumes meet nodes that have another history. Each fails with an injected bug.
 
 use std::panic::catch_unwind;
+use std::path::Path;
 
+use quorate_env::Op;
 use quorate_inject::{Bug, inject};
 
 use super::history::WriteId;
@@ -213,16 +215,66 @@ fn a_snapshot_does_not_replace_another_history() {
 }
 
 #[test]
-fn a_power_loss_of_the_voters_loses_nothing_that_the_standby_has() {
+fn a_repair_does_not_cut_off_another_history() {
     let scenario = || {
-        let mut it = cluster(3, 1, &[]);
-        it.call(0, "CONFIG SET appendfsync everysec").expect("it serves");
-        for _ in 0..8 {
-            let write = it.next_write(3);
-            (0..3).for_each(|n| it.world.power_loss(it.hosts[n].sim.machine()));
-            it.restart(&[0, 1, 2]);
-            it.assert_has_write(0, write);
-        }
+        let mut it = cluster(3, 0, &[]);
+        let (abandoned, _) = abandon_last_node(&mut it, 0);
+        // The damage destroys record headers long before the fork.
+        let segment = it
+            .disk(2)
+            .list("data/log")
+            .into_iter()
+            .find(|name| name.ends_with(".log"))
+            .expect("it has a log");
+        (400..800).for_each(|at| {
+            it.disk(2).flip_bit(format!("data/log/{segment}"), at, 0).expect("the file is longer")
+        });
+        it.start(2);
+        it.assert_stops(2, 0);
+        assert!(it.read_disk(2).contains(&abandoned));
     };
-    prove(scenario, &[Bug::LearnerAheadOfFsync]);
+    prove(scenario, &[Bug::CommitIndexForgotten]);
+}
+
+#[test]
+fn two_histories_without_a_leader_are_reported_until_a_voter_decides() {
+    let mut it = cluster(3, 0, &[]);
+    abandon_last_node(&mut it, 0);
+    let newer = it.next_write(0);
+    it.run_for(2 * SECOND);
+    it.stop(1);
+    it.stop(0);
+    it.restart(&[0, 2]);
+    it.run_for(3 * SECOND);
+    for n in [0, 2] {
+        let warnings = it.hosts[n].sim.with_cluster(&it.world, |cluster| cluster.warnings().join("; "));
+        assert!(warnings.as_ref().is_some_and(|text| text.contains("different histories")), "{warnings:?}");
+    }
+    it.start(1);
+    it.assert_stops(2, 0);
+    it.assert_has_write(0, newer);
+}
+
+#[test]
+fn a_recovery_continues_from_a_log_that_is_newer_than_its_identity() {
+    let mut it = cluster(1, 0, &[]);
+    let path = Path::new("data/identity");
+    let identity = it.disk(0).read(path).expect("it has started");
+    let mut write = 0;
+    for _ in 0..6 {
+        it.restart(&[0]);
+        it.run_for(SECOND);
+        write = it.next_write(0);
+    }
+    it.stop(0);
+    let replace = [
+        Op::Create { path: path.into(), len: 0 },
+        Op::Write { path: path.into(), offset: 0, bufs: vec![identity] },
+    ];
+    it.disk(0).apply(&replace).expect("the node is down");
+    it.start(0);
+    it.run_for(3 * SECOND);
+    assert!(it.hosts[0].is_superseded);
+    it.recover_restored_directory();
+    it.assert_has_write(0, write);
 }
