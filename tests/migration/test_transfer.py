@@ -3,6 +3,7 @@
 QUORATE_LONG=1 makes the live move one of 5,000 writes a second.
 """
 
+import shutil
 import contextlib
 import random
 import signal
@@ -341,6 +342,22 @@ def test_replicas_of_redis_and_valkey_follow_a_node(beside, cluster, long):
     for replica in replicas.values():
         replica.call("REPLICAOF", "NO", "ONE")
     eventually(lambda: node.info("replication")["quorate_mirrors"] == "0", "nothing is noted any more")
+
+
+def test_a_redis_replica_keeps_nothing_of_an_abandoned_history(beside, make_cluster, tmp_path):
+    (node,) = make_cluster().start(1).nodes
+    node.kill()
+    volume = shutil.copytree(node.folder, tmp_path / "volume")
+    replica = beside.redis("valkey").follow(node.restart())
+    node.call("SET", "old", 1)
+    eventually(lambda: replica.call("GET", "old"), "the replica has the write")
+
+    node.kill()
+    shutil.rmtree(node.folder)
+    shutil.move(volume, node.folder)
+    node.restart().call("SET", "new", 1)
+    eventually(lambda: replica.call("GET", "new"), "the replica follows again")
+    assert replica.call("GET", "old") is None
 
 
 def test_shards_are_exported_and_mirrored_as_one_database(beside, make_cluster, tmp_path):

@@ -39,6 +39,36 @@ def confirm(node, *write):
     assert node.call("QUORATE", "REGION", "WAIT", 1, 60_000, timeout=70) == 1
 
 
+def test_both_regions_remember_a_rollback(region):
+    east, west = region("east"), region("west")
+    group(east, west)
+    copy_volume(west)
+    confirm(west, "SET", "sent", 1)
+    confirm(east, "SET", "acknowledged", 1)
+    roll_back(west)
+    start(west)
+    eventually(lambda: "is no member" in warnings(west), "west learns of it")
+    eventually(lambda: "is no member" not in warnings(east) and states(east)["west"] == "diverged", "east learns of it")
+
+    # Each one restarts while the other is down.
+    east.kill()
+    west.kill()
+    west.launch()
+    eventually(lambda: "is no member" in warnings(west), "west remembers it")
+    refused(west, "CLUSTERDOWN REGION", "GET", "sent")
+    west.kill()
+    start(east)
+    index = east.digest()[0]
+    eventually(lambda: east.digest()[0] > index + 3, "east has reported on its links again")
+    assert states(east)["west"] == "diverged" and "QUORATE REGION TAKEOVER" in warnings(east)
+
+    west.launch()
+    order(east, "TAKEOVER", "west")
+    rejoin(west, east)
+    assert_connected(east, west)
+    assert west.call("MGET", "sent", "acknowledged") == [b"1", b"1"]
+
+
 def test_join_keeps_the_writes_that_the_other_side_has_forgotten(region):
     east, west = region("east"), region("west")
     group(east, west)

@@ -1,6 +1,7 @@
 """HNSW graphs in a real process: the cache file, memory limits, and a failure of the graph thread."""
 
 import random
+import shutil
 import struct
 
 import pytest
@@ -122,6 +123,26 @@ def test_the_cache_makes_way_for_the_log_and_may_be_unwritable(make_cluster):
     wait_for_graph(node.restart())
     eventually(lambda: "Not a directory" in node.log(), "a warning")
     assert recall(node) >= 0.95
+
+
+def test_a_graph_of_an_abandoned_history_changes_no_result(make_cluster, tmp_path):
+    node = start(make_cluster)
+    create(node)
+    node.kill()
+    volume = shutil.copytree(node.folder, tmp_path / "volume")
+    write(node.restart(), range(COUNT))
+    eventually(lambda: [file for file in files(node) if file.stat().st_size > 74 * COUNT], "the graph is saved")
+    node.kill()
+    graphs = shutil.move(node.folder / "graphs", tmp_path / "graphs")
+
+    # The same keys get other vectors in the same term.
+    shutil.rmtree(node.folder)
+    shutil.move(volume, node.folder)
+    write(node.restart(), range(COUNT), version=1)
+    node.kill()
+    shutil.copytree(graphs, node.folder / "graphs", dirs_exist_ok=True)
+    wait_for_graph(node.restart())
+    assert "loading the HNSW graph" in node.log() and recall(node) >= 0.95
 
 
 def test_a_panic_in_the_graph_thread_leaves_exact_search(make_cluster):

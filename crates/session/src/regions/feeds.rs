@@ -15,7 +15,7 @@ use quorate_resp::Value;
 use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
-use super::identity::{ANY_REGION, DIVERGED};
+use super::identity::{ANY_REGION, DIVERGED, NO_MEMBER};
 use super::link::{LINK_TIMEOUT, Link};
 use super::{CHECK_INTERVAL, status};
 use crate::node::Node;
@@ -128,7 +128,15 @@ struct Arrivals {
     is_relayed: bool,
     is_newer: bool,
     has_diverged: bool,
+    /// The region has shown another history, or has ended its membership, and none of its changesets has arrived since. Exchanges
+    /// replicate this, so it outlasts that region and this leader.
+    was_contradicted: bool,
     clock_offset_ms: i64,
+}
+
+fn is_stored_as_diverged(node: &Node, region: RegionId) -> bool {
+    let reports = node.with_regions(Regions::reports).unwrap_or_default();
+    reports.iter().any(|report| report.id == region && report.link.state == LinkState::Diverged)
 }
 
 /// The leader's inboxes, and the state of the tasks that fill them.
@@ -171,15 +179,16 @@ impl Feeds {
                 inbox.changesets.clear();
             }
             next.insert(place, first + inbox.changesets.len() as u64);
-            let new = Arrivals {
+            let new = || Arrivals {
                 direct: None,
                 any: Instant::now(),
                 is_relayed: false,
                 is_newer: false,
                 has_diverged: false,
+                was_contradicted: is_stored_as_diverged(node, place.1),
                 clock_offset_ms: 0,
             };
-            inbox.is_silent = arrivals.entry(place).or_insert(new).any.elapsed() > SILENT_AFTER
+            inbox.is_silent = arrivals.entry(place).or_insert_with(new).any.elapsed() > SILENT_AFTER
                 && inbox.changesets.is_empty();
             tasks
                 .by_place
@@ -199,6 +208,8 @@ impl Feeds {
             let state = match inbox.changesets.front() {
                 Some(next) if regions.contradicts(next) => LinkState::Diverged,
                 _ if arrivals.has_diverged => LinkState::Diverged,
+                // At cluster version 7, this state also decides which writes are void.
+                _ if arrivals.was_contradicted && regions.records_pauses() => LinkState::Diverged,
                 None if arrivals.is_newer => LinkState::NewerVersion,
                 _ if arrivals.is_newer => LinkState::Direct,
                 _ if arrivals.any.elapsed() > status::UNREACHABLE_AFTER => LinkState::Down,
@@ -253,8 +264,14 @@ impl Feeds {
     /// Handles the result of a request. `is_direct`: it has gone to the region that wrote the changesets.
     fn take(&self, place: Place, pulled: io::Result<Pulled>, is_direct: bool) {
         if is_direct {
-            let has_diverged = pulled.as_ref().is_err_and(|error| error.to_string().ends_with(DIVERGED));
-            self.note(place, |arrivals| arrivals.has_diverged = has_diverged);
+            let error = pulled.as_ref().err().map(ToString::to_string).unwrap_or_default();
+            self.note(place, |arrivals| {
+                arrivals.has_diverged = error.ends_with(DIVERGED);
+                arrivals.was_contradicted |= arrivals.has_diverged || error.ends_with(NO_MEMBER.text());
+            });
+        }
+        if pulled.is_ok() {
+            self.note(place, |arrivals| arrivals.was_contradicted = false);
         }
         match pulled {
             Ok(Pulled::Changesets(changesets, offset_ms)) => {

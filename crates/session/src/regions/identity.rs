@@ -28,7 +28,7 @@ pub(crate) const OTHER_GROUP: CommandError =
     CommandError::fixed("ERR this node is not in the caller's group of regions");
 const OTHER_REGION: CommandError =
     CommandError::fixed("ERR this node belongs to another region of the group");
-const NO_MEMBER: CommandError =
+pub(super) const NO_MEMBER: CommandError =
     CommandError::fixed("ERR this region was removed, recovered or rolled back, and has not joined again");
 const NO_QUORUM: CommandError =
     CommandError::fixed("TRYAGAIN this node cannot reach the leader of its region");
