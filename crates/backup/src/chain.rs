@@ -51,7 +51,10 @@ impl BaseBackup {
     }
 
     /// The log files after this backup, ordered by shard and last entry.
-    fn log<'a>(&'a self, files: &'a BTreeMap<Name, u64>) -> impl Iterator<Item = (&'a Name, &'a u64)> {
+    pub(crate) fn log<'a>(
+        &'a self,
+        files: &'a BTreeMap<Name, u64>,
+    ) -> impl Iterator<Item = (&'a Name, &'a u64)> {
         let last_in_base = |shard: usize| self.positions.get(shard).map_or(0, |position| position.last);
         files.iter().filter(move |(name, _)| name.first.is_some() && name.last > last_in_base(name.shard))
     }

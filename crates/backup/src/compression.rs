@@ -3,7 +3,6 @@
 //! Both are standard formats with their own tools, so a backup can be unpacked without Quorate.
 
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
 use std::str::FromStr;
@@ -118,7 +117,7 @@ pub(crate) fn unpack(
     packed: impl Read + 'static,
     packing: Packing,
     keys: &[PathBuf],
-    out: &mut File,
+    out: &mut impl Write,
 ) -> anyhow::Result<()> {
     let open: Box<dyn Read> = match packing.age {
         false => Box::new(packed),

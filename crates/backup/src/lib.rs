@@ -12,6 +12,8 @@
 //! | `retention` | the log that every node retains for the shipper |
 //! | `shipper` | log shipping, scheduling of base backups, periodic checks of the location |
 //! | `chain` | the files that a restore needs, and those that have expired |
+//! | `history`, `positions` | whether the files are the cluster's own history; the identity of a base backup |
+//! | `runtime`, `memory_store` | threads, or the event loop and the location of a simulated node |
 //! | `window` | how far back a restore can go |
 //! | `source` | the node that snapshots and log entries are read from |
 //! | `saver`, `compression` | writing one file; zstd and age |
@@ -29,13 +31,17 @@ mod bucket;
 mod chain;
 pub mod cli;
 pub(crate) mod compression;
+mod history;
 mod http;
 mod listing;
 pub mod location;
+mod memory_store;
+mod positions;
 mod progress;
 pub mod recover;
 pub mod restore;
 mod retention;
+mod runtime;
 mod s3;
 mod saver;
 mod schedule;
@@ -54,17 +60,21 @@ use std::{fs, thread};
 use anyhow::Context;
 use quorate_client::admin;
 use quorate_client::login::Login;
+use quorate_replica::backup::log_archive::Name;
 
 use compression::Recipients;
+use history::{ChainEnds, Relation};
 use listing::{Listing, write_head};
+use runtime::block_on;
 use saver::Saver;
 use shipper::POLL_INTERVAL;
-use source::{RemoteSource, Source};
+use source::{RemoteSource, Snapshot, Source};
 use store::Store;
 
+pub use memory_store::MemoryStore;
 pub use progress::{BackupStats, Progress};
 pub use s3::Credentials;
-pub use schedule::{Schedule, run_schedule};
+pub use schedule::{Schedule, run_schedule, run_simulated_schedule};
 pub use store::check_location;
 pub use window::RestorableWindow;
 
@@ -87,21 +97,22 @@ pub fn run(command: &cli::Backup) -> anyhow::Result<()> {
         let Err(error) = follow(&login, addr, &saver);
         return Err(error);
     }
-    let never = AtomicBool::new(false);
-    let upload = saver.upload(&mut *RemoteSource::connect(&login, &addr)?.snapshot(), &never, |_| {})?;
-    let (name, bytes, shards) = (upload.positions[0].clone(), upload.bytes, upload.positions.len());
-    saver.publish(upload)?;
+
+    let mut source = RemoteSource::connect(&login, &addr)?;
+    block_on(leave_foreign_chain(&saver.store, &mut source))?;
+    let (positions, bytes) = block_on(save_base(&saver, source.snapshot(), &login, &addr))?;
+    let name = &positions[0];
     if let Store::Bucket(_) = saver.store {
-        write_head(&saver.store, &[&name], None)?;
+        write_head(&saver.store, &[name], None)?;
     }
-    let what = match shards {
+    let what = match positions.len() {
         1 => format!("everything up to entry {}", name.last),
-        _ => format!("everything in {shards} shards"),
+        shards => format!("everything in {shards} shards"),
     };
     writeln!(io::stdout(), "{}: {bytes} bytes, {what}", saver.store.display_path(&name.to_string()))?;
     if saver.keep.is_some() {
         let removed = Listing::read(&saver.store, Some(&name.cluster))
-            .and_then(|all| saver.remove_expired(&all, &never));
+            .and_then(|all| saver.remove_expired(&all, &AtomicBool::new(false)));
         removed.context("the backup is complete, but old backups could not be removed (--keep)")?;
     }
     Ok(())
@@ -111,13 +122,55 @@ pub fn run(command: &cli::Backup) -> anyhow::Result<()> {
 pub fn back_up_to(login: &Login, addr: &str, dir: &std::path::Path) -> anyhow::Result<()> {
     let (store, recipients) = (Store::Directory(dir.to_owned()), Recipients::parse(std::iter::empty())?);
     let saver = Saver { store, recipients, keep: None, rate: u32::MAX, progress: Progress::default() };
-    let upload = saver.upload(
-        &mut *RemoteSource::connect(login, addr)?.snapshot(),
-        &AtomicBool::new(false),
-        |_| {},
-    )?;
-    saver.publish(upload)?;
+    block_on(save_base(&saver, RemoteSource::connect(login, addr)?.snapshot(), login, addr))?;
     Ok(())
+}
+
+/// Starts a new chain if the location has another history. Backups are ordered by index, so in the old chain a new one could pass for the
+/// oldest: a restore would ignore it, and `--keep` would remove it.
+async fn leave_foreign_chain(store: &Store, source: &mut impl Source) -> anyhow::Result<()> {
+    let chain = source.cluster().await?;
+    let listing = match Listing::read(store, Some(&chain)) {
+        Ok(listing) => listing,
+        // The credentials may permit only writing.
+        Err(error) => {
+            return Ok(writeln!(io::stderr(), "quorate: earlier backups are not checked: {error:#}")?);
+        }
+    };
+
+    let ends = ChainEnds::compare(store, &listing, source).await?;
+    if let Some(foreign) = ends.find(Relation::Foreign) {
+        source.leave_chain(&chain).await?;
+        let warning = history::describe_fork(&chain, &source.cluster().await?, foreign);
+        return Ok(writeln!(io::stderr(), "quorate: {warning}")?);
+    }
+    anyhow::ensure!(
+        ends.find(Relation::Pending).is_none(),
+        "the node has not reached the end of the files in the location: try again, or use another node. After a volume restore, use an \
+         empty location"
+    );
+    Ok(())
+}
+
+/// Writes one base backup. Returns its positions, and its size before compression.
+async fn save_base(
+    saver: &Saver,
+    mut snapshot: impl Snapshot,
+    login: &Login,
+    addr: &str,
+) -> anyhow::Result<(Vec<Name>, u64)> {
+    let upload = saver.upload(&mut snapshot, &AtomicBool::new(false), |_| {}).await?;
+
+    // A connection that was idle during the upload may have been closed.
+    let mut source = RemoteSource::connect(login, addr)?;
+    let mut ids = Vec::new();
+    for position in &upload.positions {
+        ids.push(history::identify(&mut source, position).await?);
+    }
+
+    let saved = (upload.positions.clone(), upload.bytes);
+    saver.publish(upload, &ids)?;
+    Ok(saved)
 }
 
 /// Ships the log indefinitely, and switches to another node after an error. Returns the error only if nothing has succeeded yet.
@@ -136,7 +189,7 @@ fn follow(login: &Login, addr: String, saver: &Saver) -> anyhow::Result<Infallib
             let members = admin::members(source.client())?.into_iter().map(|member| member.addr);
             let addr = nodes[0].clone();
             nodes = std::iter::once(addr.clone()).chain(members.filter(|member| *member != addr)).collect();
-            shipper::follow(saver, &mut source, &print_warnings, has_worked)
+            block_on(shipper::follow(saver, &mut source, &print_warnings, has_worked))
         });
         let Err(error) = done else { continue };
         let BackupStats { shipped, complete_ms, backups, .. } = saver.progress.stats();

@@ -1,6 +1,6 @@
 //! The contents of a backup location, derived from its file names.
 //!
-//! Besides the files that [`Name`] describes, a cluster has two kinds of metadata files:
+//! Besides the files that [`Name`] and [`crate::positions`] describe, a cluster has two kinds of metadata files:
 //!
 //! - The *head* file names the newest base backup and the newest log file of each shard, one per line. It distinguishes an incomplete
 //!   listing, or a location that has lost its newest files, from a cluster that has stopped writing. Its last line may be the [`Sizes`].
@@ -132,9 +132,8 @@ impl Listing {
     }
 }
 
-/// In a directory the head file is hidden, so that the newest visible file is a backup.
 fn head_name(store: &Store, cluster: &str) -> String {
-    format!("{}{cluster}{HEAD}", if let Store::Directory(_) = store { "." } else { "" })
+    store.hidden_name(&format!("{cluster}{HEAD}"))
 }
 
 /// Replaces the head file. A permission error is ignored: the credentials may forbid overwriting, and a stale head only detects fewer

@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::io;
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail, ensure};
@@ -49,6 +49,9 @@ pub fn open(env: &Env, from: &str, options: &ReadOptions) -> anyhow::Result<Reco
             files.into_keys().chain(missing.clone()).collect(),
             options.cluster.as_deref(),
         )?;
+        if one.is_none() {
+            warn_of_reversed_order(&names)?;
+        }
         let keys = options.identity.clone();
         let found = BackupFiles {
             store,
@@ -78,6 +81,19 @@ pub fn open(env: &Env, from: &str, options: &ReadOptions) -> anyhow::Result<Reco
                 .context("give a copy of a data directory, or the data directory of a stopped node")?;
             Ok(RecoverySource::Node(path.to_owned()))
         }
+    }
+}
+
+/// After a volume restore, releases up to 0.2.0 added base backups with lower indexes to the same chain. A wrong clock looks the same.
+fn warn_of_reversed_order(names: &[Name]) -> io::Result<()> {
+    let backups = || names.iter().filter(|name| name.is_backup());
+    match (backups().max(), backups().max_by_key(|name| &name.time)) {
+        (Some(furthest), Some(latest)) if latest.time > furthest.time => writeln!(
+            io::stderr(),
+            "quorate: {latest} was written after {furthest}, but has fewer entries, and so counts as older. If the cluster's volumes were \
+             restored between them, name the file that you want"
+        ),
+        _ => Ok(()),
     }
 }
 

@@ -21,6 +21,8 @@ pub struct BackupStats {
     /// Every write acknowledged before this Unix time in milliseconds can be restored. `None` if the current state cannot be restored, or
     /// if another node ships the backups.
     pub complete_ms: Option<u64>,
+    /// The cluster ID of the chain that `complete_ms` refers to.
+    pub chain: String,
     /// How far back a restore can go. `None` until a check has found the chain complete.
     pub window: Option<RestorableWindow>,
     /// Bytes written, before compression.
@@ -57,6 +59,15 @@ impl Progress {
         self.update(|stats| {
             stats.complete_ms = stats.complete_ms.max(Some(ms).filter(|ms| *ms > 0));
             stats.warnings.remove(&WarningKind::Failure);
+        });
+    }
+
+    /// Records which chain is shipped. What was known of another one does not apply to it.
+    pub(crate) fn set_chain(&self, chain: &str) {
+        self.update(|stats| {
+            if std::mem::replace(&mut stats.chain, chain.to_owned()) != chain {
+                (stats.complete_ms, stats.window, stats.shipped) = Default::default();
+            }
         });
     }
 

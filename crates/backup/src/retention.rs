@@ -4,7 +4,9 @@
 //! the log is shipped, so every node retains the entries of the last minute.
 
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+
+use quorate_env::Instant;
 
 const RETENTION_PERIOD: Duration = Duration::from_secs(60);
 

@@ -2,19 +2,21 @@
 
 use std::io::Write;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use quorate_env::wall_ms;
+use quorate_env::{Instant, wall_ms};
 use quorate_replica::backup::BackupVerifier;
 use quorate_replica::backup::log_archive::{self, Name, Packing};
+use quorate_replica::backup::position::PositionId;
 use quorate_replica::calendar::stamp;
 
 use crate::chain;
 use crate::compression::Recipients;
 use crate::listing::{KeyMarker, Listing};
+use crate::positions::{self, Position};
 use crate::progress::Progress;
+use crate::runtime::sleep;
 use crate::source::Snapshot;
 use crate::store::{NewFile, Store};
 
@@ -43,19 +45,24 @@ pub(crate) struct Upload<'a> {
 }
 
 impl Saver {
+    /// Only simulated nodes have a location in memory.
+    pub(crate) fn is_simulated(&self) -> bool {
+        matches!(self.store, Store::Memory(_))
+    }
+
     /// Uploads a snapshot. Calls `begun` with [`Upload::positions`] as soon as they are known.
-    pub(crate) fn upload(
+    pub(crate) async fn upload(
         &self,
-        snapshot: &mut dyn Snapshot,
+        snapshot: &mut impl Snapshot,
         is_cancelled: &AtomicBool,
         begun: impl FnOnce(&[Name]),
     ) -> anyhow::Result<Upload<'_>> {
         let complete_ms = wall_ms();
-        let info = snapshot.begin()?;
+        let info = snapshot.begin().await?;
         let (last, term) = info.last;
         let taken_ms = wall_ms();
         let (time, packing) = (stamp(taken_ms), self.recipients.packing());
-        let name = Name { shard: 0, last, term, first: None, time, cluster: info.cluster, packing };
+        let name = Name { last, term, time, cluster: info.cluster, packing, ..Name::default() };
         if let Some(fingerprint) = self.recipients.fingerprint() {
             self.store.put(
                 &KeyMarker { base: name.clone(), fingerprint: fingerprint.to_owned() }.to_string(),
@@ -67,7 +74,7 @@ impl Saver {
         let (mut positions, mut begun) = (vec![name.clone()], Some(begun));
         while offset < info.bytes {
             ensure!(!is_cancelled.load(Ordering::Relaxed), "the base backup was cancelled");
-            let piece = snapshot.read(offset)?;
+            let piece = snapshot.read(offset).await?;
             ensure!(!piece.is_empty(), "the node's snapshot ends after {offset} of {} bytes", info.bytes);
             check.update(&piece)?;
             if let Some(lasts) = check.other_shards()
@@ -87,19 +94,20 @@ impl Saver {
             offset += piece.len() as u64;
             self.progress.update(|stats| stats.snapshot = Some((offset, info.bytes)));
             let due = Duration::from_secs_f64(offset as f64 / f64::from(self.rate) / 1e6);
-            thread::sleep(due.saturating_sub(since.elapsed()));
+            sleep(due.saturating_sub(since.elapsed())).await;
         }
         check.finish()?;
         if positions.len() > 1 && stamp(wall_ms()) == name.time {
             // While shard 0 is idle, the name of the next base backup differs only in its time. Wait for the next second.
-            thread::sleep(Duration::from_millis(1000 - wall_ms() % 1000));
+            sleep(Duration::from_millis(1000 - wall_ms() % 1000)).await;
         }
         let file = file.finish().with_context(|| self.cannot_write(&name))?;
         Ok(Upload { file, positions, bytes: offset, complete_ms, taken_ms })
     }
 
-    /// Makes a base backup visible in the location. Returns its stored size.
-    pub(crate) fn publish(&self, upload: Upload<'_>) -> anyhow::Result<u64> {
+    /// Makes a base backup visible in the location. `ids` identify its positions. Returns its stored size.
+    pub(crate) fn publish(&self, upload: Upload<'_>, ids: &[PositionId]) -> anyhow::Result<u64> {
+        positions::write(&self.store, &upload.positions, ids)?;
         let stored = upload.file.finish().with_context(|| self.cannot_write(&upload.positions[0]))?;
         self.progress.update(|stats| {
             stats.bytes += upload.bytes;
@@ -108,15 +116,26 @@ impl Saver {
         Ok(stored)
     }
 
-    /// Writes a log file with `entries`, which follow `end` and end at index `last` of `term`. Returns the name and size of the file.
+    /// Writes a log file with the `entries` after `from`, up to `to`. Returns the name and size of the file.
     pub(crate) fn write_log(
         &self,
-        end: &Name,
-        (last, term): (u64, u64),
+        cluster: &str,
+        from: Position,
+        to: Position,
         entries: &[u8],
     ) -> anyhow::Result<(Name, u64)> {
-        let (first, time) = (Some(end.last + 1), stamp(wall_ms()));
-        let name = Name { last, term, first, time, packing: self.recipients.packing(), ..end.clone() };
+        assert!(from.shard == to.shard && from.index < to.index, "a log file has entries of one shard");
+        let name = Name {
+            shard: to.shard,
+            last: to.index,
+            term: to.term,
+            first: Some(from.index + 1),
+            time: stamp(wall_ms()),
+            cluster: cluster.to_owned(),
+            packing: self.recipients.packing(),
+            follows: from.id,
+            ends: to.id,
+        };
         let mut file = self.recipients.pack(self.store.create(&name.to_string(), entries.len() as u64)?)?;
         let written = file.write_all(log_archive::MAGIC).and_then(|()| file.write_all(entries));
         let stored =
@@ -130,7 +149,8 @@ impl Saver {
         let expired = self.keep.map(|keep| chain::expired(listing, keep)).unwrap_or_default();
         for file in expired.iter().take_while(|_| !is_cancelled.load(Ordering::Relaxed)) {
             self.store.remove(file)?;
-            if Name::parse(file).is_some_and(|name| name.is_backup()) {
+            if let Some(base) = Name::parse(file).filter(Name::is_backup) {
+                self.store.remove(&positions::file_name(&self.store, &base))?;
                 tracing::info!("{}: removed", self.store.display_path(file));
             }
         }

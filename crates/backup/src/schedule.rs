@@ -5,26 +5,29 @@
 //! end.
 
 use std::rc::Rc;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, mpsc as blocking};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use std::{fmt, thread};
 
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use clap::ValueEnum;
 use quorate_client::address::redacted;
 use quorate_cluster::config::Config;
 use quorate_cluster::{BackupState, Cluster, MemberLiveness};
-use quorate_env::{clock, wall_ms};
+use quorate_env::{Instant, clock, timeout, wall_ms};
 use quorate_replica::Role;
+use quorate_replica::backup::position::OwnPosition;
 use quorate_replica::calendar::utc;
 use quorate_session::Node;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
 
 use crate::compression::Recipients;
+use crate::memory_store::MemoryStore;
 use crate::progress::{Progress, WarningKind};
 use crate::retention::Retention;
+use crate::runtime::{Runtime, block_on, sleep};
 use crate::s3::Credentials;
 use crate::saver::Saver;
 use crate::shipper::{self, POLL_INTERVAL};
@@ -42,11 +45,14 @@ const LAG_MAX_MS: u64 = 300_000;
 /// The nice value of the backup threads.
 const NICENESS: i32 = 10;
 
-type ReplySender<T> = blocking::Sender<anyhow::Result<T>>;
+type ReplySender<T> = oneshot::Sender<anyhow::Result<T>>;
 
 /// A request from the shipping thread to the event loop.
 enum Request {
     Snapshot(mpsc::UnboundedReceiver<SnapshotRequest>),
+    Chain(ReplySender<String>),
+    LeaveChain(String, ReplySender<()>),
+    Position(usize, u64, ReplySender<OwnPosition>),
     Shards(ReplySender<usize>),
     Log(usize, u64, u64, ReplySender<Option<Vec<u8>>>),
 }
@@ -70,20 +76,42 @@ pub struct Schedule {
 
 /// Starts the shipping thread, and serves its requests on the event loop for as long as the node runs.
 pub async fn run_schedule(schedule: Schedule, node: Rc<Node>) {
-    let ((requests, mut incoming), requested) = (mpsc::unbounded_channel(), Arc::default());
-    spawn_local(schedule.clone().update_status(node.clone(), Arc::clone(&requested)));
-    let source = LocalSource { cluster: schedule.cluster.clone(), requests, requested };
-    let started = thread::Builder::new().name("backup".to_owned()).spawn(move || schedule.run(source));
-    if let Err(error) = started {
+    let (source, incoming) = schedule.connect(&node);
+    let ship = move || {
+        // On Linux this affects only the calling thread and the threads that it starts.
+        let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICENESS);
+        block_on(schedule.run(source, None));
+    };
+    if let Err(error) = thread::Builder::new().name("backup".to_owned()).spawn(ship) {
         return tracing::error!(%error, "cannot start the backup thread: this node takes no backups");
     }
-    // Sending a reply fails if the thread has timed out, which needs no handling.
+    serve_requests(node, incoming).await;
+}
+
+/// Like [`run_schedule`], on the event loop of a simulated node. While `backup-to` is set, the files go to `location`.
+pub async fn run_simulated_schedule(schedule: Schedule, node: Rc<Node>, location: MemoryStore) {
+    let (source, incoming) = schedule.connect(&node);
+    spawn_local(schedule.run(source, Some(location)));
+    serve_requests(node, incoming).await;
+}
+
+async fn serve_requests(node: Rc<Node>, mut incoming: mpsc::UnboundedReceiver<Request>) {
+    // Sending a reply fails only if the shipper has ended.
     while let Some(request) = incoming.recv().await {
         match request {
             Request::Snapshot(incoming) => drop(spawn_local(serve_snapshot(node.clone(), incoming))),
+            Request::Chain(reply) => drop(reply.send(Ok(node.backup_chain()))),
+            Request::LeaveChain(chain, reply) => {
+                let left = node.leave_backup_chain(&chain).await;
+                let _ =
+                    reply.send(left.map_err(|error| anyhow!("cannot start a new chain: {}", error.text())));
+            }
+            Request::Position(shard, index, reply) => {
+                drop(reply.send(Ok(node.backup_position(shard, index).await)))
+            }
             Request::Shards(reply) => drop(reply.send(Ok(node.backup_shard_count()))),
             Request::Log(shard, index, term, reply) => {
-                let entries = node.backup_log_after(shard, index, term).await;
+                let entries = within_timeout(node.backup_log_after(shard, index, term)).await;
                 let _ = reply.send(entries.context("the log cannot be read"));
             }
         }
@@ -92,19 +120,19 @@ pub async fn run_schedule(schedule: Schedule, node: Rc<Node>) {
 
 async fn serve_snapshot(node: Rc<Node>, mut incoming: mpsc::UnboundedReceiver<SnapshotRequest>) {
     let Some(SnapshotRequest::Begin(reply)) = incoming.recv().await else { return };
-    let backup = match node.begin_backup().await {
+    let backup = match within_timeout(node.begin_backup()).await {
         Ok(backup) => backup,
-        Err(why) => return drop(reply.send(Err(anyhow::Error::msg(why)))),
+        Err(error) => return drop(reply.send(Err(error))),
     };
     let last = (backup.index(), backup.term());
-    let _ = reply.send(Ok(SnapshotInfo {
-        cluster: node.replica().consensus().identity().backup_cluster(),
-        last,
-        bytes: backup.bytes(),
-    }));
+    let _ = reply.send(Ok(SnapshotInfo { cluster: node.backup_chain(), last, bytes: backup.bytes() }));
     while let Some(SnapshotRequest::Read(offset, reply)) = incoming.recv().await {
-        let _ = reply.send(backup.read(offset).await.map(|bytes| bytes.to_vec()).map_err(Into::into));
+        let _ = reply.send(within_timeout(backup.read(offset)).await.map(|bytes| bytes.to_vec()));
     }
+}
+
+async fn within_timeout<T, E: fmt::Display>(work: impl Future<Output = Result<T, E>>) -> anyhow::Result<T> {
+    timeout(REQUEST_TIMEOUT, work).await?.map_err(|error| anyhow!("{error}"))
 }
 
 /// The `backup-*` parameters.
@@ -130,8 +158,11 @@ impl Settings {
         }
     }
 
-    fn saver(&self, progress: &Progress) -> anyhow::Result<Saver> {
-        let store = Store::open(&self.to, self.credentials)?;
+    fn saver(&self, progress: &Progress, simulated: Option<&MemoryStore>) -> anyhow::Result<Saver> {
+        let store = match simulated {
+            Some(location) => Store::Memory(location.clone()),
+            None => Store::open(&self.to, self.credentials)?,
+        };
         store.remove_abandoned()?;
         Ok(Saver {
             store,
@@ -144,6 +175,14 @@ impl Settings {
 }
 
 impl Schedule {
+    /// Starts the status updates. Returns the node as a source, and the requests that this source makes.
+    fn connect(&self, node: &Rc<Node>) -> (LocalSource, mpsc::UnboundedReceiver<Request>) {
+        let (requests, incoming) = mpsc::unbounded_channel();
+        let requested = Arc::default();
+        spawn_local(self.clone().update_status(node.clone(), Arc::clone(&requested)));
+        (LocalSource { cluster: self.cluster.clone(), requests, requested }, incoming)
+    }
+
     /// Updates the status and the log retention. Runs on the event loop, so that it continues while a request to the store hangs.
     async fn update_status(self, node: Rc<Node>, requested: Arc<AtomicU64>) {
         let mut retention = Retention::default();
@@ -170,9 +209,9 @@ impl Schedule {
         }
     }
 
-    fn run(self, mut source: LocalSource) {
-        // On Linux this affects only the calling thread and the threads that it starts.
-        let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICENESS);
+    async fn run(self, mut source: LocalSource, simulated: Option<MemoryStore>) {
+        let retry_delay =
+            if simulated.is_some() { Runtime::Simulated.interval(RETRY_DELAY) } else { RETRY_DELAY };
         let (requests, mut before) = (source.requests.clone(), Settings::default());
         while !requests.is_closed() {
             let settings = Settings::from_config(&self.config);
@@ -181,7 +220,7 @@ impl Schedule {
                 self.progress.reset();
             }
             if is_idle {
-                thread::sleep(POLL_INTERVAL);
+                sleep(POLL_INTERVAL).await;
                 continue;
             }
             let keep_running = || {
@@ -189,11 +228,12 @@ impl Schedule {
                     && self.is_shipping_node()
                     && Settings::from_config(&self.config) == settings
             };
-            let shipped = settings.saver(&self.progress).and_then(|saver| {
+            let shipped = async {
+                let saver = settings.saver(&self.progress, simulated.as_ref())?;
                 tracing::info!("this node now ships the cluster's backups to {}", redacted(&settings.to));
-                shipper::follow(&saver, &mut source, &keep_running, true)
-            });
-            if let Err(error) = shipped {
+                shipper::follow(&saver, &mut source, &keep_running, true).await
+            };
+            if let Err(error) = shipped.await {
                 let why = format!("nothing is saved to {} (backup-to): {error:#}", redacted(&settings.to));
                 if self.progress.stats().warnings.get(&WarningKind::Failure) != Some(&why) {
                     tracing::error!("{why}");
@@ -201,8 +241,8 @@ impl Schedule {
                 self.progress.warn(WarningKind::Failure, Some(why));
                 self.progress.update(|stats| stats.failures += 1);
                 let since = Instant::now();
-                while since.elapsed() < RETRY_DELAY && keep_running() {
-                    thread::sleep(POLL_INTERVAL);
+                while since.elapsed() < retry_delay && keep_running() {
+                    sleep(POLL_INTERVAL).await;
                 }
             }
         }
@@ -234,29 +274,39 @@ struct LocalSource {
     requested: Arc<AtomicU64>,
 }
 
-fn request<A, T>(
+async fn request<A, T>(
     requests: &mpsc::UnboundedSender<A>,
     request: impl FnOnce(ReplySender<T>) -> A,
 ) -> anyhow::Result<T> {
-    let (reply, replies) = blocking::channel();
+    let (reply, replies) = oneshot::channel();
     requests.send(request(reply)).ok().context("the node is shutting down")?;
-    replies.recv_timeout(REQUEST_TIMEOUT).context("the node is shutting down")?
+    replies.await.context("the node is shutting down")?
 }
 
 impl Source for LocalSource {
-    fn cluster(&mut self) -> anyhow::Result<String> {
-        Ok(self.cluster.consensus().identity().backup_cluster())
+    type Snapshot = mpsc::UnboundedSender<SnapshotRequest>;
+
+    async fn cluster(&mut self) -> anyhow::Result<String> {
+        request(&self.requests, Request::Chain).await
     }
 
-    fn shards(&mut self) -> anyhow::Result<usize> {
-        request(&self.requests, Request::Shards)
+    async fn leave_chain(&mut self, chain: &str) -> anyhow::Result<()> {
+        request(&self.requests, |reply| Request::LeaveChain(chain.to_owned(), reply)).await
     }
 
-    fn snapshot(&self) -> Box<dyn Snapshot> {
+    async fn position(&mut self, shard: usize, index: u64) -> anyhow::Result<OwnPosition> {
+        request(&self.requests, |reply| Request::Position(shard, index, reply)).await
+    }
+
+    async fn shards(&mut self) -> anyhow::Result<usize> {
+        request(&self.requests, Request::Shards).await
+    }
+
+    fn snapshot(&self) -> Self::Snapshot {
         let (requests, incoming) = mpsc::unbounded_channel();
         // If the node is shutting down, the first request on the snapshot fails.
         let _ = self.requests.send(Request::Snapshot(incoming));
-        Box::new(requests)
+        requests
     }
 
     fn caught_up_ms(&mut self, shard: usize) -> u64 {
@@ -273,17 +323,17 @@ impl Source for LocalSource {
         self.cluster.not_ready().is_some()
     }
 
-    fn log(&mut self, shard: usize, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>> {
-        request(&self.requests, |reply| Request::Log(shard, index, term, reply))
+    async fn log(&mut self, shard: usize, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>> {
+        request(&self.requests, |reply| Request::Log(shard, index, term, reply)).await
     }
 }
 
 impl Snapshot for mpsc::UnboundedSender<SnapshotRequest> {
-    fn begin(&mut self) -> anyhow::Result<SnapshotInfo> {
-        request(self, SnapshotRequest::Begin)
+    async fn begin(&mut self) -> anyhow::Result<SnapshotInfo> {
+        request(self, SnapshotRequest::Begin).await
     }
 
-    fn read(&mut self, offset: u64) -> anyhow::Result<Vec<u8>> {
-        request(self, |reply| SnapshotRequest::Read(offset, reply))
+    async fn read(&mut self, offset: u64) -> anyhow::Result<Vec<u8>> {
+        request(self, |reply| SnapshotRequest::Read(offset, reply)).await
     }
 }

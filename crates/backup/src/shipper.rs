@@ -2,20 +2,26 @@
 //!
 //! Base backups and checks of the location run on their own threads, so that neither delays log shipping.
 
+mod resume;
+
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver};
-use std::thread::{self, Scope, ScopedJoinHandle};
-use std::time::{Duration, Instant};
+use std::thread;
+use std::time::Duration;
 
-use anyhow::Context;
-use quorate_env::wall_ms;
+use anyhow::{Context, ensure};
+use quorate_env::{Instant, wall_ms};
 use quorate_inject::{Bug, is_injected};
 use quorate_replica::backup::log_archive::{self, LastEntry, Name};
+use quorate_replica::backup::position::PositionId;
 
 use crate::chain::{BaseBackup, start_of};
+use crate::history::{Relation, compare, identify};
 use crate::listing::{Listing, write_head};
+use crate::positions::{self, Position};
 use crate::progress::WarningKind;
+use crate::runtime::{Job, Runtime, block_on, sleep};
 use crate::saver::{Saver, Upload};
 use crate::source::Source;
 use crate::window::RestorableWindow;
@@ -35,42 +41,32 @@ const CHECK_TIME_PER_FILE: Duration = Duration::from_millis(10);
 const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(900));
 /// The minimum and maximum delay after a failed base backup. The delay doubles, because each attempt costs a snapshot.
 const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
+/// How long a node may lag behind the files in the location before that counts as a failure.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Ships the log while `keep_running` returns true. A failed base backup is retried if `retries` is set, and is an error otherwise.
-pub(crate) fn follow(
+pub(crate) async fn follow(
     saver: &Saver,
-    source: &mut dyn Source,
+    source: &mut impl Source,
     keep_running: &dyn Fn() -> bool,
     retries: bool,
 ) -> anyhow::Result<()> {
-    let (cluster, is_cancelled) = (source.cluster()?, AtomicBool::new(false));
-    let listing = Listing::read(&saver.store, Some(&cluster))?;
-    let outcome = thread::scope(|scope| {
-        let mut shipper = Shipper {
-            saver,
-            scope,
-            is_cancelled: &is_cancelled,
-            cluster,
-            cursors: Vec::new(),
-            base: None,
-            needs_base: false,
-            earliest_ms: 0,
-            is_paused: false,
-            uploading: None,
-            retries,
-            retry: None,
-            checking: None,
-            next_check: Instant::now(),
-            needs_retention: true,
-            sizes: BTreeMap::new(),
-            log_written: None,
-            head_written: None,
-            is_head_stale: false,
-        };
-        let outcome = shipper.run(source, listing, keep_running);
-        is_cancelled.store(true, Ordering::Relaxed);
-        outcome
-    });
+    let cluster = source.cluster().await?;
+    saver.progress.set_chain(&cluster);
+
+    let is_cancelled = AtomicBool::new(false);
+    let outcome = if saver.is_simulated() {
+        Shipper::new(saver, Runtime::Simulated, &is_cancelled, cluster, retries)
+            .run(source, keep_running)
+            .await
+    } else {
+        thread::scope(|scope| {
+            let mut shipper = Shipper::new(saver, Runtime::Threads(scope), &is_cancelled, cluster, retries);
+            let outcome = block_on(shipper.run(source, keep_running));
+            is_cancelled.store(true, Ordering::Relaxed);
+            outcome
+        })
+    };
     saver.progress.update(|stats| stats.snapshot = None);
     outcome
 }
@@ -80,28 +76,38 @@ pub(crate) fn follow(
 struct ShardCursor {
     /// The file after which the log continues. `None` while waiting for the position of a new base backup.
     end: Option<Name>,
-    /// The entries that are not written yet. `last` has the index and term of the last one.
+    /// The identity of the position at which that file ends.
+    end_id: PositionId,
+    /// The entries that are not written yet. `last` is the position of the last one.
     entries: Vec<u8>,
-    last: Option<(u64, u64)>,
+    last: Option<Position>,
     /// Every write acknowledged before this time is in `entries` or in the location.
     complete_ms: Option<u64>,
 }
 
+impl ShardCursor {
+    fn after(end: Name, end_id: PositionId) -> Self {
+        Self { end: Some(end), end_id, ..Self::default() }
+    }
+}
+
 struct Uploading<'scope, 'env> {
-    thread: ScopedJoinHandle<'scope, anyhow::Result<Upload<'env>>>,
+    job: Job<'scope, anyhow::Result<Upload<'env>>>,
     begun: Receiver<Vec<Name>>,
     positions: Option<BaseBackup>,
+    /// The identities of these positions.
+    ids: Vec<PositionId>,
 }
 
 struct Checking<'scope> {
-    thread: ScopedJoinHandle<'scope, anyhow::Result<Listing>>,
+    job: Job<'scope, anyhow::Result<Listing>>,
     /// The last shipped entry of each shard when the check started.
     written: Vec<u64>,
 }
 
 struct Shipper<'scope, 'env> {
     saver: &'env Saver,
-    scope: &'scope Scope<'scope, 'env>,
+    runtime: Runtime<'scope, 'env>,
     is_cancelled: &'env AtomicBool,
     cluster: String,
     cursors: Vec<ShardCursor>,
@@ -126,36 +132,75 @@ struct Shipper<'scope, 'env> {
     is_head_stale: bool,
 }
 
-impl Shipper<'_, '_> {
-    fn run(
-        &mut self,
-        source: &mut dyn Source,
-        listing: Listing,
-        keep_running: &dyn Fn() -> bool,
-    ) -> anyhow::Result<()> {
-        self.resume(listing, source.shards()?);
-        // A new timeline changes the ID, and the caller then starts a new chain.
-        while keep_running() && source.cluster()? == self.cluster {
-            self.poll_check()?;
-            let is_uploaded = self.poll_upload(source)?;
+impl<'scope, 'env> Shipper<'scope, 'env> {
+    fn new(
+        saver: &'env Saver,
+        runtime: Runtime<'scope, 'env>,
+        is_cancelled: &'env AtomicBool,
+        cluster: String,
+        retries: bool,
+    ) -> Self {
+        Self {
+            saver,
+            runtime,
+            is_cancelled,
+            cluster,
+            cursors: Vec::new(),
+            base: None,
+            needs_base: false,
+            earliest_ms: 0,
+            is_paused: false,
+            uploading: None,
+            retries,
+            retry: None,
+            checking: None,
+            next_check: Instant::now(),
+            needs_retention: true,
+            sizes: BTreeMap::new(),
+            log_written: None,
+            head_written: None,
+            is_head_stale: false,
+        }
+    }
+
+    async fn run(&mut self, source: &mut impl Source, keep_running: &dyn Fn() -> bool) -> anyhow::Result<()> {
+        let began = Instant::now();
+        while !self.resume(source).await? {
+            if !keep_running() || self.has_left_chain(source).await? {
+                return Ok(());
+            }
+            ensure!(
+                began.elapsed() < RESUME_TIMEOUT,
+                "the node has not reached the end of the files in the location"
+            );
+            sleep(POLL_INTERVAL).await;
+        }
+
+        while keep_running() && !self.has_left_chain(source).await? {
+            if let Some(foreign) = self.poll_check(source).await? {
+                return self.leave_chain(source, foreign).await;
+            }
+            let is_uploaded = self.poll_upload(source).await?;
             let mut is_behind = false;
             for shard in 0..if self.is_paused { 0 } else { self.cursors.len() } {
-                is_behind |= self.fetch(source, shard)?;
+                is_behind |= self.fetch(source, shard).await?;
             }
             // Count the shards after fetching, because the fetched entries may have created one.
-            for shard in self.cursors.len()..source.shards()? {
-                self.cursors.push(ShardCursor {
-                    end: Some(start_of(shard, &self.cluster)),
-                    ..ShardCursor::default()
-                });
+            for shard in self.cursors.len()..source.shards().await? {
+                self.cursors.push(ShardCursor::after(start_of(shard, &self.cluster), PositionId::START));
             }
+            if self.has_left_chain(source).await? {
+                break;
+            }
+
             let bytes: usize = self.cursors.iter().map(|cursor| cursor.entries.len()).sum();
             let is_time =
-                self.log_written.is_none_or(|at| at.elapsed() >= FLUSH_INTERVAL) || source.may_stop();
+                self.log_written.is_none_or(|at| at.elapsed() >= self.runtime.interval(FLUSH_INTERVAL))
+                    || source.may_stop();
             if bytes == 0 || bytes >= FLUSH_BYTES || is_time || is_uploaded {
                 self.write_logs()?;
             }
-            if is_uploaded && let Err(error) = self.publish() {
+            if is_uploaded && let Err(error) = self.publish().await {
                 self.record_failed_base(error)?;
             }
             if self.head_written.is_none_or(|at| at.elapsed() >= HEAD_INTERVAL) {
@@ -163,31 +208,24 @@ impl Shipper<'_, '_> {
             }
             if !is_behind {
                 // The upload thread unparks this one when it makes progress.
-                thread::park_timeout(POLL_INTERVAL);
+                self.runtime.wait(POLL_INTERVAL, self.uploading.as_mut().map(|upload| &mut upload.job)).await;
             }
         }
         self.write_logs()?;
         self.write_head()
     }
 
-    /// Resumes shipping where the files in the location end.
-    fn resume(&mut self, listing: Listing, shards: usize) {
-        let base = BaseBackup::newest(&listing);
-        let end = |shard| {
-            let log = listing.files.keys().rfind(|name| name.shard == shard && name.first.is_some());
-            base.as_ref().map(|base| log.cloned().unwrap_or_else(|| base.position(shard)))
-        };
-        let shards = listing.files.last_key_value().map_or(1, |(name, _)| name.shard + 1).max(shards);
-        self.cursors =
-            (0..shards).map(|shard| ShardCursor { end: end(shard), ..ShardCursor::default() }).collect();
-        self.check_listing(listing, &[]);
+    /// Whether the backups have a new cluster ID. The caller of [`follow`] then starts a new chain.
+    async fn has_left_chain(&self, source: &mut impl Source) -> anyhow::Result<bool> {
+        Ok(source.cluster().await? != self.cluster)
     }
 
     /// Checks a listing for the files that a restore needs, and requests a new base backup if the chain is broken.
     fn check_listing(&mut self, mut listing: Listing, written: &[u64]) {
         let (least, most) = CHECK_INTERVAL;
         let interval = (CHECK_TIME_PER_FILE * listing.files.len() as u32).clamp(least, most);
-        self.next_check = Instant::now() + if self.needs_retention { Duration::ZERO } else { interval };
+        self.next_check = Instant::now()
+            + if self.needs_retention { Duration::ZERO } else { self.runtime.interval(interval) };
         let mut sizes = std::mem::replace(&mut self.sizes, listing.files.clone());
         listing.files.retain(|name, bytes| sizes.remove(name).is_none_or(|before| before <= *bytes));
         listing.files.retain(|name, bytes| *bytes > 0 || !name.is_backup());
@@ -247,16 +285,19 @@ impl Shipper<'_, '_> {
     }
 
     /// Processes the result of a finished check of the location, and starts a new check when one is due.
-    fn poll_check(&mut self) -> anyhow::Result<()> {
-        if let Some(Checking { thread, written }) =
-            self.checking.take_if(|checking| checking.thread.is_finished())
+    /// Returns a position of another history, if the check has found one.
+    async fn poll_check(&mut self, source: &mut impl Source) -> anyhow::Result<Option<Position>> {
+        if let Some(Checking { job, written }) = self.checking.take_if(|checking| checking.job.is_finished())
         {
-            let listing = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+            let listing = job.join().await;
             let warning =
                 listing.as_ref().err().map(|error| format!("the backups cannot be checked: {error:#}"));
             self.saver.progress.warn(WarningKind::Check, warning);
             self.next_check = Instant::now() + CHECK_INTERVAL.0;
             if let Some(listing) = listing.ok().filter(|_| !is_injected(Bug::BackupChainUnchecked)) {
+                if let Some(foreign) = self.find_foreign_file(source, &listing).await? {
+                    return Ok(Some(foreign));
+                }
                 self.check_listing(listing, &written);
             }
         }
@@ -265,11 +306,11 @@ impl Shipper<'_, '_> {
             || self.needs_base
             || Instant::now() < self.next_check
         {
-            return Ok(());
+            return Ok(None);
         }
         let (saver, cluster, is_cancelled) = (self.saver, self.cluster.clone(), self.is_cancelled);
         let needs_retention = std::mem::take(&mut self.needs_retention);
-        let check = move || {
+        let check = async move || {
             let listing = Listing::read(&saver.store, Some(&cluster))?;
             if needs_retention {
                 let warning = saver.remove_expired(&listing, is_cancelled).err().map(|error| {
@@ -281,34 +322,43 @@ impl Shipper<'_, '_> {
         };
         let written =
             self.cursors.iter().map(|cursor| cursor.end.as_ref().map_or(0, |end| end.last)).collect();
-        let thread =
-            thread::Builder::new().name("backup-check".to_owned()).spawn_scoped(self.scope, check)?;
-        self.checking = Some(Checking { thread, written });
-        Ok(())
+        self.checking = Some(Checking { job: self.runtime.spawn("backup-check", check)?, written });
+        Ok(None)
     }
 
     /// Starts a base backup when one is due. Returns true when the upload has finished or failed.
-    fn poll_upload(&mut self, source: &mut dyn Source) -> anyhow::Result<bool> {
+    async fn poll_upload(&mut self, source: &mut impl Source) -> anyhow::Result<bool> {
         let Some(uploading) = &mut self.uploading else {
             let is_due = |base: &BaseBackup| {
                 base.log_bytes > 0 && base.is_outdated(wall_ms())
                     || source.base_requested_at() >= Some(base.name().last)
             };
             // The listing of a running check would lack the new base backup.
-            let may_begin =
-                self.checking.is_none() && self.retry.is_none_or(|(at, pause)| at.elapsed() >= pause);
+            let may_begin = self.checking.is_none()
+                && self.retry.is_none_or(|(at, pause)| at.elapsed() >= self.runtime.interval(pause));
             if may_begin && (self.needs_base || self.base.as_ref().is_some_and(is_due)) {
                 self.begin_upload(source)?;
             }
             return Ok(false);
         };
-        let mut is_finished = uploading.thread.is_finished();
+        let mut is_finished = uploading.job.is_finished();
         loop {
             match uploading.begun.try_recv() {
                 Ok(positions) => {
+                    // The caller is about to notice the new ID.
+                    if positions[0].cluster != self.cluster {
+                        return Ok(false);
+                    }
+                    for position in &positions {
+                        uploading.ids.push(identify(source, position).await?);
+                    }
+
                     let base = uploading.positions.insert(BaseBackup { positions, bytes: 0, log_bytes: 0 });
                     for (shard, cursor) in self.cursors.iter_mut().enumerate() {
-                        cursor.end.get_or_insert_with(|| base.position(shard));
+                        if cursor.end.is_none() {
+                            let id = uploading.ids.get(shard).copied().unwrap_or(PositionId::START);
+                            *cursor = ShardCursor::after(base.position(shard), id);
+                        }
                     }
                     self.is_paused = false;
                 }
@@ -320,31 +370,33 @@ impl Shipper<'_, '_> {
         }
     }
 
-    fn begin_upload(&mut self, source: &mut dyn Source) -> anyhow::Result<()> {
+    fn begin_upload(&mut self, source: &mut impl Source) -> anyhow::Result<()> {
         let (saver, is_cancelled, mut snapshot) = (self.saver, self.is_cancelled, source.snapshot());
         let ((sender, begun), shipper) = (mpsc::channel(), thread::current());
-        let upload = move || {
-            let upload = saver.upload(&mut *snapshot, is_cancelled, |positions| {
-                let _ = sender.send(positions.to_vec());
-                shipper.unpark();
-            });
+        let upload = async move || {
+            let upload = saver
+                .upload(&mut snapshot, is_cancelled, |positions| {
+                    let _ = sender.send(positions.to_vec());
+                    shipper.unpark();
+                })
+                .await;
             drop(sender);
             shipper.unpark();
             upload
         };
-        let thread =
-            thread::Builder::new().name("backup-base".to_owned()).spawn_scoped(self.scope, upload)?;
-        self.uploading = Some(Uploading { thread, begun, positions: None });
+        let job = self.runtime.spawn("backup-base", upload)?;
+        self.uploading = Some(Uploading { job, begun, positions: None, ids: Vec::new() });
         Ok(())
     }
 
     /// Publishes the uploaded base backup. The caller has written the log that leads up to it.
-    fn publish(&mut self) -> anyhow::Result<()> {
-        let thread = self.uploading.take().context("no base backup is in progress")?.thread;
-        let upload = thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
+    async fn publish(&mut self) -> anyhow::Result<()> {
+        let Uploading { job, ids, .. } = self.uploading.take().context("no base backup is in progress")?;
+        let upload = job.join().await?;
+        ensure!(upload.positions[0].cluster == self.cluster, "the cluster ID has changed meanwhile");
         let (positions, complete_ms, taken_ms) =
             (upload.positions.clone(), upload.complete_ms, upload.taken_ms);
-        let bytes = self.saver.publish(upload)?;
+        let bytes = self.saver.publish(upload, &ids)?;
         for mark in &positions[1..] {
             self.saver.store.put(&mark.to_string(), b"")?;
         }
@@ -398,21 +450,40 @@ impl Shipper<'_, '_> {
     }
 
     /// Fetches more entries of a shard. Returns true if the node has still more.
-    fn fetch(&mut self, source: &mut dyn Source, shard: usize) -> anyhow::Result<bool> {
-        let cursor = &mut self.cursors[shard];
+    async fn fetch(&mut self, source: &mut impl Source, shard: usize) -> anyhow::Result<bool> {
+        let cursor = &self.cursors[shard];
         let Some(end) = &cursor.end else { return Ok(false) };
-        let (last, term) = cursor.last.unwrap_or((end.last, end.term));
+        let from = cursor.last.unwrap_or(Position::at(end, cursor.end_id));
         let caught_up_ms = source.caught_up_ms(shard);
-        let Some(entries) = source.log(shard, last, term)? else {
+        let entries = source.log(shard, from.index, from.term).await?;
+
+        if entries.as_ref().is_none_or(|entries| !entries.is_empty()) {
+            if self.has_left_chain(source).await? {
+                return Ok(false);
+            }
+            // The log may come from other nodes, which can be reverted while this process runs. The next attempt leaves the chain.
+            // Comparing the batch too would read the log twice.
+            let by_digest = Position { id: PositionId { batch: None, ..from.id }, ..from };
+            ensure!(
+                compare(source, by_digest).await? != Relation::Foreign,
+                "the history of shard {shard} has changed before entry {}",
+                from.index + 1
+            );
+        }
+        let Some(entries) = entries else {
             self.write_logs()?;
-            self.skip_to_base(shard, last);
+            self.skip_to_base(source, shard, from.index).await?;
             return Ok(true);
         };
+
+        let cursor = &mut self.cursors[shard];
         match log_archive::verify_chunk(&entries)? {
             // The node may have more entries, but none with an earlier timestamp.
-            Some(LastEntry { index, term, time_ms }) => {
+            Some(LastEntry { index, term, time_ms, batch }) => {
+                let digest = source.position(shard, index).await?.digest();
+                let id = PositionId { digest, batch: batch.or(from.id.batch) };
                 cursor.entries.extend_from_slice(&entries);
-                cursor.last = Some((index, term));
+                cursor.last = Some(Position { shard, index, term, id });
                 cursor.complete_ms = time_ms.map(|ms| ms - 1).or(cursor.complete_ms);
             }
             None => cursor.complete_ms = Some(caught_up_ms),
@@ -421,24 +492,39 @@ impl Shipper<'_, '_> {
     }
 
     /// Handles a node that has compacted away the entries after `last`. Shipping resumes at a later base backup, or at a new one.
-    fn skip_to_base(&mut self, shard: usize, last: u64) {
-        let later = |base: Option<&BaseBackup>| {
-            base.map(|base| base.position(shard)).filter(|position| position.last > last)
-        };
+    async fn skip_to_base(
+        &mut self,
+        source: &mut impl Source,
+        shard: usize,
+        last: u64,
+    ) -> anyhow::Result<()> {
         let why = format!("the node has discarded the log of shard {shard} after entry {last}");
-        let published = later(self.base.as_ref());
-        let uploading = later(self.uploading.as_ref().and_then(|uploading| uploading.positions.as_ref()));
-        match published {
-            Some(_) => tracing::warn!("{why}: shipping resumes at the newest base backup"),
-            None => self.break_chain(&why),
+        if let Some(base) = &self.base {
+            let recorded = positions::read(&self.saver.store, base.name())?.unwrap_or_default();
+            if let Some(&at) = recorded.get(shard).filter(|at| at.index > last)
+                && compare(source, at).await? == Relation::Own
+            {
+                tracing::warn!("{why}: shipping resumes at the newest base backup");
+                self.cursors[shard] = ShardCursor::after(at.mark(&self.cluster), at.id);
+                return Ok(());
+            }
         }
-        self.cursors[shard] = ShardCursor { end: published.or(uploading), ..ShardCursor::default() };
+
+        self.break_chain(&why);
+        let at_upload = self.uploading.as_ref().and_then(|upload| {
+            let end = upload.positions.as_ref()?.position(shard);
+            (end.last > last).then(|| ShardCursor::after(end, upload.ids[shard]))
+        });
+        self.cursors[shard] = at_upload.unwrap_or_default();
+        Ok(())
     }
 
     fn write_logs(&mut self) -> anyhow::Result<()> {
         for cursor in &mut self.cursors {
             let (Some(end), Some(last)) = (&mut cursor.end, cursor.last.take()) else { continue };
-            let (name, bytes) = self.saver.write_log(end, last, &std::mem::take(&mut cursor.entries))?;
+            let from = Position::at(end, std::mem::replace(&mut cursor.end_id, last.id));
+            let (name, bytes) =
+                self.saver.write_log(&self.cluster, from, last, &std::mem::take(&mut cursor.entries))?;
             self.base.iter_mut().for_each(|base| base.log_bytes += bytes);
             self.sizes.insert(name.clone(), bytes);
             *end = name;

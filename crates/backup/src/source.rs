@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use quorate_client::Client;
 use quorate_client::login::Login;
+use quorate_replica::backup::position::OwnPosition;
 use quorate_resp::Value;
 
 /// The timeout for snapshot requests. Writing a large snapshot is slow.
@@ -24,12 +25,18 @@ pub(crate) struct SnapshotInfo {
 
 /// A node that provides snapshots and log entries.
 pub(crate) trait Source {
+    type Snapshot: Snapshot + 'static;
+
     /// The cluster ID.
-    fn cluster(&mut self) -> anyhow::Result<String>;
+    async fn cluster(&mut self) -> anyhow::Result<String>;
+    /// Gives the backups a new cluster ID, unless they have left `chain` already.
+    async fn leave_chain(&mut self, chain: &str) -> anyhow::Result<()>;
+    /// What the node knows of an index in its log.
+    async fn position(&mut self, shard: usize, index: u64) -> anyhow::Result<OwnPosition>;
     /// The current number of shards.
-    fn shards(&mut self) -> anyhow::Result<usize>;
+    async fn shards(&mut self) -> anyhow::Result<usize>;
     /// Returns a handle with which another thread can take a snapshot.
-    fn snapshot(&self) -> Box<dyn Snapshot>;
+    fn snapshot(&self) -> Self::Snapshot;
     /// The index in shard 0 at which an operator requested a base backup. Only a backup past this index satisfies the request.
     fn base_requested_at(&self) -> Option<u64> {
         None
@@ -43,15 +50,15 @@ pub(crate) trait Source {
         0
     }
     /// Returns the next entries after `index` of `term`, possibly none. `None` if the node's log does not continue from there.
-    fn log(&mut self, shard: usize, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>>;
+    async fn log(&mut self, shard: usize, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>>;
 }
 
 /// A snapshot of all shards. It stays on the node's disk until this handle is dropped.
 pub(crate) trait Snapshot: Send {
     /// Makes the node write the snapshot. It contains every write acknowledged before the call.
-    fn begin(&mut self) -> anyhow::Result<SnapshotInfo>;
+    async fn begin(&mut self) -> anyhow::Result<SnapshotInfo>;
     /// Reads the next chunk, which starts at `offset`.
-    fn read(&mut self, offset: u64) -> anyhow::Result<Vec<u8>>;
+    async fn read(&mut self, offset: u64) -> anyhow::Result<Vec<u8>>;
 }
 
 /// A node that is accessed over the network.
@@ -60,14 +67,14 @@ pub(crate) struct RemoteSource<'a> {
     addr: String,
     /// The connection for all requests except snapshots.
     connection: Client,
-    /// False if the node runs a release without sharding.
-    supports_shards: bool,
+    /// False if the node runs a release without sharding. `None` until it was asked.
+    supports_shards: Option<bool>,
 }
 
 impl<'a> RemoteSource<'a> {
     pub(crate) fn connect(login: &'a Login, addr: &str) -> anyhow::Result<Self> {
         let connection = connect(login, addr, REPLY_TIMEOUT)?;
-        Ok(Self { login, addr: addr.to_owned(), connection, supports_shards: true })
+        Ok(Self { login, addr: addr.to_owned(), connection, supports_shards: None })
     }
 
     pub(crate) fn client(&mut self) -> &mut Client {
@@ -80,52 +87,89 @@ fn connect(login: &Login, addr: &str, limit: Duration) -> anyhow::Result<Client>
 }
 
 impl Source for RemoteSource<'_> {
-    fn cluster(&mut self) -> anyhow::Result<String> {
+    type Snapshot = RemoteSnapshot;
+
+    async fn leave_chain(&mut self, chain: &str) -> anyhow::Result<()> {
+        self.connection.expect(&["QUORATE", "BACKUP", "FORK", chain]).context(
+            "the location has backups of another history, and the node cannot start a new chain: use an empty location",
+        )?;
+        Ok(())
+    }
+
+    async fn position(&mut self, shard: usize, index: u64) -> anyhow::Result<OwnPosition> {
+        let reply = self.connection.call(&[
+            "QUORATE",
+            "BACKUP",
+            "POSITION",
+            &index.to_string(),
+            &shard.to_string(),
+        ])?;
+        let number = |value: &Value| value.as_int().map(i64::cast_unsigned);
+        Ok(match (reply.as_error(), reply.as_array()) {
+            // Releases up to 0.2.0 have only their log as evidence.
+            (Some(error), _) if error.starts_with("ERR usage") => {
+                OwnPosition::Applied { term: None, digest: None }
+            }
+            (Some(error), _) if error.starts_with("CLUSTERDOWN") => OwnPosition::Lagging,
+            (Some(error), _) => bail!("{error}"),
+            (None, Some([term, digest])) => {
+                OwnPosition::Applied { term: number(term), digest: number(digest) }
+            }
+            (None, Some(_)) => bail!("unexpected reply from the node: {reply:?}"),
+            (None, None) => OwnPosition::BeyondEnd,
+        })
+    }
+
+    async fn cluster(&mut self) -> anyhow::Result<String> {
         let cluster = self.connection.expect(&["QUORATE", "BACKUP", "CLUSTER"]).map_err(explain)?;
         Ok(cluster.as_str().context("the node did not report its cluster ID")?.to_owned())
     }
 
-    fn shards(&mut self) -> anyhow::Result<usize> {
-        if !self.supports_shards {
+    async fn shards(&mut self) -> anyhow::Result<usize> {
+        if self.supports_shards == Some(false) {
             return Ok(1);
         }
         match self.connection.expect(&["QUORATE", "BACKUP", "SHARDS"]) {
             Err(error) if error.to_string().contains("ERR usage") => {
-                self.supports_shards = false;
+                self.supports_shards = Some(false);
                 Ok(1)
             }
             reply => {
+                self.supports_shards = Some(true);
                 let count = reply?.as_int().and_then(|count| u16::try_from(count).ok());
                 Ok(count.context("the node did not report its number of shards")?.into())
             }
         }
     }
 
-    fn snapshot(&self) -> Box<dyn Snapshot> {
-        Box::new(RemoteSnapshot { login: self.login.clone(), addr: self.addr.clone(), client: None })
+    fn snapshot(&self) -> Self::Snapshot {
+        RemoteSnapshot { login: self.login.clone(), addr: self.addr.clone(), client: None }
     }
 
-    fn log(&mut self, shard: usize, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>> {
+    async fn log(&mut self, shard: usize, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>> {
+        if self.supports_shards.is_none() {
+            self.shards().await?;
+        }
         let words = ["QUORATE", "BACKUP", "LOG", &index.to_string(), &term.to_string(), &shard.to_string()];
-        let words = &words[..words.len() - usize::from(!self.supports_shards)];
+        let words = &words[..words.len() - usize::from(self.supports_shards == Some(false))];
         Ok(self.connection.expect(words)?.as_bytes().map(<[u8]>::to_vec))
     }
 }
 
-struct RemoteSnapshot {
+pub(crate) struct RemoteSnapshot {
     login: Login,
     addr: String,
     client: Option<Client>,
 }
 
 impl Snapshot for RemoteSnapshot {
-    fn begin(&mut self) -> anyhow::Result<SnapshotInfo> {
+    async fn begin(&mut self) -> anyhow::Result<SnapshotInfo> {
         let client = self.client.insert(connect(&self.login, &self.addr, SNAPSHOT_TIMEOUT)?);
         let info = client.expect(&["QUORATE", "BACKUP", "BEGIN"]).map_err(explain)?;
         parse_snapshot_info(&info).with_context(|| format!("unexpected reply from the node: {info:?}"))
     }
 
-    fn read(&mut self, offset: u64) -> anyhow::Result<Vec<u8>> {
+    async fn read(&mut self, offset: u64) -> anyhow::Result<Vec<u8>> {
         let Some(client) = &mut self.client else { bail!("no snapshot was started") };
         let piece = client.expect(&["QUORATE", "BACKUP", "READ", &offset.to_string()])?;
         Ok(piece.as_bytes().context("the node sent no snapshot data")?.to_vec())

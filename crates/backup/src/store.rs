@@ -9,6 +9,7 @@ use anyhow::{Context, ensure};
 use tempfile::NamedTempFile;
 
 use crate::bucket::{Bucket, BucketFile};
+use crate::memory_store::MemoryStore;
 use crate::s3::Credentials;
 
 /// The name prefix of a file that is still being written.
@@ -20,6 +21,7 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 pub(crate) enum Store {
     Directory(PathBuf),
     Bucket(Bucket),
+    Memory(MemoryStore),
 }
 
 /// Checks the syntax of a backup location.
@@ -47,6 +49,9 @@ impl Store {
         match self {
             Self::Bucket(bucket) => bucket.list(),
             Self::Directory(dir) => list_dir(dir),
+            Self::Memory(memory) => {
+                Ok(memory.files().iter().map(|(file, bytes)| (file.clone(), bytes.len() as u64)).collect())
+            }
         }
         .with_context(|| format!("cannot list {}", self.display_path("")))
     }
@@ -55,6 +60,7 @@ impl Store {
     pub(crate) fn create(&self, file: &str, bytes: u64) -> anyhow::Result<NewFile<'_>> {
         Ok(match self {
             Self::Bucket(bucket) => NewFile::Bucket(bucket.create(file, bytes)),
+            Self::Memory(memory) => NewFile::Memory(memory, file.to_owned(), Vec::new()),
             Self::Directory(dir) => {
                 let unfinished = tempfile::Builder::new().prefix(UNFINISHED_PREFIX).tempfile_in(dir);
                 let unfinished = unfinished.with_context(|| format!("cannot write to {}", dir.display()))?;
@@ -74,6 +80,9 @@ impl Store {
     pub(crate) fn read(&self, file: &str) -> io::Result<Box<dyn Read>> {
         Ok(match self {
             Self::Bucket(bucket) => Box::new(bucket.read(file)),
+            Self::Memory(memory) => {
+                Box::new(io::Cursor::new(memory.files().get(file).cloned().ok_or(io::ErrorKind::NotFound)?))
+            }
             Self::Directory(dir) => Box::new(File::open(dir.join(file))?),
         })
     }
@@ -91,6 +100,9 @@ impl Store {
     pub(crate) fn remove(&self, file: &str) -> anyhow::Result<()> {
         let removed = match self {
             Self::Bucket(bucket) => bucket.remove(file),
+            Self::Memory(memory) => {
+                memory.files().remove(file).map(drop).ok_or(io::ErrorKind::NotFound.into())
+            }
             Self::Directory(dir) => fs::remove_file(dir.join(file)),
         };
         match removed {
@@ -100,10 +112,16 @@ impl Store {
         }
     }
 
+    /// The name of a metadata file. In a directory it is hidden, so that the newest visible file is a backup.
+    pub(crate) fn hidden_name(&self, file: &str) -> String {
+        if let Self::Directory(_) = self { format!(".{file}") } else { file.to_owned() }
+    }
+
     /// The full path or URL of a file, for messages.
     pub(crate) fn display_path(&self, file: &str) -> String {
         match self {
             Self::Bucket(bucket) => format!("{}{file}", bucket.location),
+            Self::Memory(_) => format!("memory/{file}"),
             Self::Directory(dir) => dir.join(file).display().to_string(),
         }
     }
@@ -138,6 +156,7 @@ fn list_dir(dir: &Path) -> io::Result<Vec<(String, u64)>> {
 pub(crate) enum NewFile<'a> {
     Directory(&'a Path, String, NamedTempFile),
     Bucket(BucketFile<'a>),
+    Memory(&'a MemoryStore, String, Vec<u8>),
 }
 
 impl NewFile<'_> {
@@ -145,6 +164,11 @@ impl NewFile<'_> {
     pub(crate) fn finish(self) -> io::Result<u64> {
         match self {
             Self::Bucket(file) => file.finish(),
+            Self::Memory(memory, name, contents) => {
+                let bytes = contents.len() as u64;
+                memory.files().insert(name, contents.into());
+                Ok(bytes)
+            }
             Self::Directory(dir, name, file) => {
                 file.as_file().sync_all()?;
                 let bytes = file.as_file().metadata()?.len();
@@ -161,6 +185,7 @@ impl Write for NewFile<'_> {
         match self {
             Self::Directory(_, _, file) => file.write(bytes),
             Self::Bucket(file) => file.write(bytes),
+            Self::Memory(_, _, contents) => contents.write(bytes),
         }
     }
 

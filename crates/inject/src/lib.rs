@@ -602,8 +602,10 @@ ProxyRepeatsWrites,
     TakeoverTrustsLocalMembers,
     /// The arbiter lets a region remove the standby although the standby has taken over (R197).
     RemovalIgnoresTimeline,
-    /// Backups continue the old chain after `QUORATE RECOVER` (R194).
-    RecoveryKeepsBackupChain,
+    /// Backups continue a chain by its last index and term, although these repeat after a volume restore.
+    BackupTrustsIndex,
+    /// A restore applies an archived log file that follows another history.
+    RestoreJoinsHistories,
     /// Nodes that return after a forced recovery keep serving although they reach the recovered cluster (R194).
     RecoveryFencesNobody,
     /// A new timeline continues the fencing tokens of the log that it has inherited (R195).

@@ -2,6 +2,7 @@
 //!
 //! - `bundle`: the base backup of a cluster with several shards.
 //! - [`log_archive`]: archived log files, and the file names in a backup location.
+//! - [`position`]: the identity of a position in an archived log.
 //!
 //! The base backup of a single shard is a snapshot file, byte for byte, so every later version can read it. A bundle contains one such file
 //! per shard. A running node produces backups with [`crate::Backup`], and [`crate::recovery`] restores them.
@@ -14,6 +15,7 @@
 
 pub(crate) mod bundle;
 pub mod log_archive;
+pub mod position;
 
 use std::collections::VecDeque;
 use std::io;

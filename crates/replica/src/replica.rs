@@ -374,6 +374,7 @@ impl Replica {
             growth.last_snapshot_bytes = file.bytes;
             growth.covered = meta.last_log_id.as_ref().map_or(0, |id| id.index);
         }
+        consensus.digests.record_snapshot(&keyspace);
         let (saved_version, time_before_start) = (keyspace.version(), keyspace.time_ms());
         let outbox =
             Outbox::new(consensus.identity.node_id(), consensus.identity.start(), options.pending_bytes_max);

@@ -109,7 +109,17 @@ fn verify(env: &Env, command: &cli::Restore) -> anyhow::Result<ExitCode> {
     let (RecoverySource::Backups(archive), condition) = open_source(env, command)? else {
         bail!("--verify needs a backup location")
     };
-    let Verified { state, compared, gaps, faults, has_log } = point_in_time::verify(archive)?;
+    let Verified { state, compared, gaps, faults, has_log, is_unconfirmed } = point_in_time::verify(archive)?;
+    if is_unconfirmed {
+        print_note(
+            "the newest log files do not identify their history, as in releases up to 0.2.0. If the cluster's volumes were ever restored, \
+             only a later base backup can show whether these files join two histories"
+                .to_owned(),
+        );
+    }
+
+    let may_be_mixed = gaps.iter().any(|gap| gap.is_fork && (gap.to_ms.is_none() || is_unconfirmed));
+    let condition = if may_be_mixed { "damaged" } else { condition };
     let mut lines = vec![describe(&state, wall_ms(), condition)];
     lines.push(match has_log {
         true => format!("Replaying the log reproduces what {compared} later backups hold."),

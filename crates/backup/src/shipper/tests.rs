@@ -3,6 +3,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
 use quorate_keyspace::Keyspace;
+use quorate_replica::backup::position::OwnPosition;
 
 use super::*;
 use crate::restore::create_cluster;
@@ -19,35 +20,45 @@ struct SlowNode {
 }
 
 impl Snapshot for SlowNode {
-    fn begin(&mut self) -> anyhow::Result<SnapshotInfo> {
+    async fn begin(&mut self) -> anyhow::Result<SnapshotInfo> {
         thread::sleep(Duration::from_millis(20));
         self.last_write_ms.store(wall_ms(), Ordering::SeqCst);
         Ok(SnapshotInfo { cluster: CLUSTER.to_owned(), last: (1, 1), bytes: self.snapshot.len() as u64 })
     }
 
-    fn read(&mut self, offset: u64) -> anyhow::Result<Vec<u8>> {
+    async fn read(&mut self, offset: u64) -> anyhow::Result<Vec<u8>> {
         Ok(self.snapshot[offset as usize..].to_vec())
     }
 }
 
 impl Source for SlowNode {
-    fn cluster(&mut self) -> anyhow::Result<String> {
+    type Snapshot = Self;
+
+    async fn leave_chain(&mut self, _chain: &str) -> anyhow::Result<()> {
+        anyhow::bail!("this node has one history")
+    }
+
+    async fn position(&mut self, _shard: usize, _index: u64) -> anyhow::Result<OwnPosition> {
+        Ok(OwnPosition::Applied { term: Some(1), digest: Some(1) })
+    }
+
+    async fn cluster(&mut self) -> anyhow::Result<String> {
         Ok(CLUSTER.to_owned())
     }
 
-    fn shards(&mut self) -> anyhow::Result<usize> {
+    async fn shards(&mut self) -> anyhow::Result<usize> {
         Ok(1)
     }
 
-    fn snapshot(&self) -> Box<dyn Snapshot> {
-        Box::new(self.clone())
+    fn snapshot(&self) -> Self::Snapshot {
+        self.clone()
     }
 
     fn caught_up_ms(&mut self, _shard: usize) -> u64 {
         wall_ms() - 500
     }
 
-    fn log(&mut self, _shard: usize, _index: u64, _term: u64) -> anyhow::Result<Option<Vec<u8>>> {
+    async fn log(&mut self, _shard: usize, _index: u64, _term: u64) -> anyhow::Result<Option<Vec<u8>>> {
         Ok(Some(Vec::new()))
     }
 }
@@ -67,6 +78,6 @@ fn a_new_chain_reports_no_time_before_its_base_backup() {
         first.set(saver.progress.stats().complete_ms);
         first.get().is_none()
     };
-    follow(&saver, &mut node, &is_unreported, false).unwrap();
+    block_on(follow(&saver, &mut node, &is_unreported, false)).unwrap();
     assert!(first.get() >= Some(node.last_write_ms.load(Ordering::SeqCst)));
 }

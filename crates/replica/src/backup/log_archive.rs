@@ -16,6 +16,7 @@ use quorate_keyspace::batch::BatchReader;
 use quorate_log::Entry;
 
 use super::Base;
+use super::position::{BatchId, PositionId};
 use crate::backup;
 use crate::codec::EntryKind;
 use crate::codec::unsupported_version::other_version;
@@ -71,6 +72,8 @@ pub struct LastEntry {
     /// The latest timestamp in the chunk, by the leader's clock. Every write acknowledged before that time is included. `None` if no entry
     /// has a timestamp.
     pub time_ms: Option<u64>,
+    /// The last batch in the chunk.
+    pub batch: Option<BatchId>,
 }
 
 /// Verifies a chunk of log that a node has sent. Returns its last entry, or `None` if the chunk is empty.
@@ -84,7 +87,17 @@ pub fn verify_chunk(bytes: &[u8]) -> io::Result<Option<LastEntry>> {
         BatchReader::new(&entry.payload).ok().filter(|_| is_batch).map(|(head, _)| head.time_ms)
     };
     let time_ms = entries.iter().rev().find_map(time);
-    Ok(entries.back().map(|entry| LastEntry { index: entry.index, term: entry.term, time_ms }))
+    let batch = entries.iter().rev().find_map(BatchId::of);
+    Ok(entries.back().map(|entry| LastEntry { index: entry.index, term: entry.term, time_ms, batch }))
+}
+
+/// The last batch of a chunk at or before `index`.
+///
+/// # Errors
+/// If the chunk is damaged.
+pub fn last_batch(bytes: &[u8], index: u64) -> io::Result<Option<BatchId>> {
+    let entries = entries(Bytes::copy_from_slice(bytes)).map_err(io::Error::other)?;
+    Ok(entries.iter().rev().filter(|entry| entry.index <= index).find_map(BatchId::of))
 }
 
 /// How a file is stored. Compression is applied before encryption.
@@ -102,6 +115,9 @@ pub struct Packing {
 /// In these names the indexes refer to shard 0. Every other shard has `TIME.CLUSTER.shardN.FIRST-LAST-TERM.log` files. For each base backup
 /// whose log is archived it also has an empty `TIME.CLUSTER.shardN.LAST-TERM.mark`, which records the shard's position in that backup.
 /// Marks exist because the backup job may be unable to read backups.
+///
+/// In the name of a log file, `_FOLLOWS_ENDS` comes after the time. Releases up to 0.2.0 take these identities for part of the time, so
+/// they can still restore and continue the log.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
     /// The shard that the indexes refer to.
@@ -118,12 +134,20 @@ pub struct Name {
     pub cluster: String,
     /// Compression and encryption.
     pub packing: Packing,
+    /// For a log file: the position before its first entry.
+    pub follows: PositionId,
+    /// For a log file: the position of its last entry.
+    pub ends: PositionId,
 }
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { shard, time, cluster, last, term, packing, .. } = self;
-        write!(f, "{time}.{cluster}.")?;
+        f.write_str(time)?;
+        if self.follows.is_known() || self.ends.is_known() {
+            write!(f, "_{}_{}", self.follows, self.ends)?;
+        }
+        write!(f, ".{cluster}.")?;
         if *shard > 0 {
             write!(f, "shard{shard}.")?;
         }
@@ -168,8 +192,26 @@ impl Name {
             _ => return None,
         };
         let packing = Packing { zstd, age };
-        Some(Self { shard, last, term, first, time: time.to_owned(), cluster: cluster.to_owned(), packing })
+        let (time, [follows, ends]) = split_identities(time).unwrap_or((time, Default::default()));
+        Some(Self {
+            shard,
+            last,
+            term,
+            first,
+            time: time.to_owned(),
+            cluster: cluster.to_owned(),
+            packing,
+            follows,
+            ends,
+        })
     }
+}
+
+/// Splits `TIME_FOLLOWS_ENDS`.
+fn split_identities(text: &str) -> Option<(&str, [PositionId; 2])> {
+    let [time, follows, ends] = text.split('_').collect::<Vec<_>>()[..] else { return None };
+    let ids = [PositionId::parse(follows)?, PositionId::parse(ends)?];
+    ids.iter().any(PositionId::is_known).then_some((time, ids))
 }
 
 /// Finds the file whose name gives a shard's position in `backup`: the backup itself for shard 0, otherwise a mark among the sorted
@@ -193,28 +235,6 @@ pub trait ArchiveStore {
     fn open(&self, name: &Name) -> io::Result<PathBuf>;
     /// The name of the location, for messages.
     fn location(&self) -> String;
-}
-
-/// A local directory whose files are neither compressed nor encrypted.
-pub struct Directory {
-    /// Provides the disk.
-    pub env: Env,
-    /// The directory's path.
-    pub dir: PathBuf,
-}
-
-impl ArchiveStore for Directory {
-    fn names(&self) -> io::Result<Vec<Name>> {
-        Ok(self.env.disk.list(&self.dir)?.iter().filter_map(|name| Name::parse(name)).collect())
-    }
-
-    fn open(&self, name: &Name) -> io::Result<PathBuf> {
-        Ok(self.dir.join(name.to_string()))
-    }
-
-    fn location(&self) -> String {
-        self.dir.display().to_string()
-    }
 }
 
 /// The base backups of one cluster and their archived log.
@@ -313,33 +333,41 @@ impl Archive {
         found
     }
 
-    fn log_containing(&self, shard: usize, index: u64) -> Option<&Name> {
-        let logs = self.logs_of(shard);
-        let reaching = &logs[logs.partition_point(|log| log.last < index)..];
-        reaching.iter().find(|log| log.first.is_some_and(|first| first <= index))
+    /// Whether a log file after a base backup does not record which position it follows.
+    pub(crate) fn has_unidentified_log_after(&self, backup: &Name) -> bool {
+        (0..self.shards()).any(|shard| {
+            let last = self.last_in(backup, shard);
+            self.logs_of(shard)
+                .iter()
+                .any(|log| log.first.is_some() && log.last > last && !log.follows.is_known())
+        })
     }
 
-    /// Reads the entries from index `next` to the end of the file that contains it. An empty result means that the log ends here.
+    /// The log files that have an entry. There are several if two nodes have shipped it.
+    pub(crate) fn logs_containing(&self, shard: usize, index: u64) -> impl Iterator<Item = &Name> {
+        let logs = self.logs_of(shard);
+        let reaching = &logs[logs.partition_point(|log| log.last < index)..];
+        reaching.iter().filter(move |log| log.first.is_some_and(|first| first <= index))
+    }
+
+    /// Called when no file has the entry `next`. Fails if that is a gap before later entries.
+    pub(crate) fn check_log_ends(&self, shard: usize, next: u64) -> io::Result<()> {
+        // Like a mark, a later base backup proves that more entries existed.
+        let backups = self.backups.iter().filter(|_| shard == 0 && self.has_log());
+        let firsts = self.logs_of(shard).iter().chain(backups).map(|log| log.first.unwrap_or(log.last + 1));
+        let Some(later) = firsts.filter(|first| *first > next).min() else { return Ok(()) };
+
+        let of = if shard > 0 { format!(" of shard {shard}") } else { String::new() };
+        let why = format!("{} lacks the entries {next} to {}{of}", self.files.location(), later - 1);
+        Err(io::Error::new(io::ErrorKind::InvalidData, why))
+    }
+
+    /// Reads a log file. Returns its entries before the index `next`, and the others.
     ///
     /// # Errors
-    /// If there is a gap before later entries, or the file is damaged.
-    pub(crate) fn read(&self, shard: usize, next: u64) -> io::Result<VecDeque<Entry>> {
+    /// If the file is damaged.
+    pub(crate) fn read_log(&self, name: &Name, next: u64) -> io::Result<(VecDeque<Entry>, VecDeque<Entry>)> {
         let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
-        let Some(name) = self.log_containing(shard, next) else {
-            // Like a mark, a later base backup proves that more entries existed.
-            let backups = self.backups.iter().filter(|_| shard == 0 && self.has_log());
-            let firsts =
-                self.logs_of(shard).iter().chain(backups).map(|log| log.first.unwrap_or(log.last + 1));
-            let of = if shard > 0 { format!(" of shard {shard}") } else { String::new() };
-            return match firsts.filter(|first| *first > next).min() {
-                None => Ok(VecDeque::new()),
-                Some(later) => Err(invalid(format!(
-                    "{} lacks the entries {next} to {}{of}",
-                    self.files.location(),
-                    later - 1
-                ))),
-            };
-        };
         let path = self.files.open(name)?;
         let len = self.env.disk.len(&path)?.unwrap_or(0) as usize;
         let mut bytes = self.env.disk.read(&path, 0, len)?;
@@ -358,11 +386,11 @@ impl Archive {
             )));
         }
         bytes.advance(MAGIC.len());
-        let mut entries = entries(bytes).map_err(damaged)?;
-        entries.retain(|entry| entry.index >= next);
+        let (earlier, entries): (VecDeque<_>, VecDeque<_>) =
+            entries(bytes).map_err(damaged)?.into_iter().partition(|entry| entry.index < next);
         match entries.front() {
-            Some(entry) if entry.index == next => Ok(entries),
-            None if is_injected(Bug::LogFileEndUnchecked) => Ok(entries),
+            Some(entry) if entry.index == next => Ok((earlier, entries)),
+            None if is_injected(Bug::LogFileEndUnchecked) => Ok((earlier, entries)),
             _ => Err(damaged("it lacks entries that it names")),
         }
     }
@@ -401,7 +429,7 @@ mod tests {
             first: None,
             time: "2026-12-18-10-15-30".into(),
             cluster: "dd96".into(),
-            packing: Packing::default(),
+            ..Name::default()
         };
         assert_eq!(name.to_string(), "2026-12-18-10-15-30.dd96.48211-3.quorate");
         assert_eq!(Name::parse(&name.to_string()), Some(name.clone()));
@@ -411,7 +439,13 @@ mod tests {
         name.packing = Packing { zstd: true, age: true };
         assert_eq!(name.to_string(), "2026-12-18-10-15-30.dd96.40000-48211-3.log.zst.age");
         assert_eq!(Name::parse(&name.to_string()), Some(name));
-        for text in ["t.dd96.shard3.4-8-1.log.zst", "t.dd96.shard3.8-1.mark"] {
+        for text in [
+            "t.dd96.shard3.4-8-1.log.zst",
+            "t.dd96.shard3.8-1.mark",
+            "t_0000000000000007_-8-1-00000000000000ab.dd96.shard3.4-8-1.log",
+            "t__.dd96.shard3.4-8-1.log",
+            "t_7_x.dd96.shard3.4-8-1.log",
+        ] {
             let name = Name::parse(text).expect("a name");
             assert_eq!((name.shard, name.last, name.is_backup(), &*name.to_string()), (3, 8, false, text));
         }

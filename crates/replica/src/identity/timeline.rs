@@ -355,9 +355,7 @@ impl Identity {
     /// The cluster ID in the names of backups. It differs for each timeline, because their logs do not continue each other.
     pub fn backup_cluster(&self) -> String {
         let stored = self.stored();
-        let earlier =
-            stored.timeline.lineage.continues.first().filter(|_| is_injected(Bug::RecoveryKeepsBackupChain));
-        format!("{:016x}", stored.cluster ^ earlier.unwrap_or(&stored.timeline.term).reverse_bits())
+        format!("{:016x}", stored.cluster ^ stored.timeline.term.reverse_bits())
     }
 
     /// The cluster ID that handshakes compare. It differs for each timeline, and no other node has that of a detached node.

@@ -22,6 +22,8 @@ const APPLY_DELAY: Duration = Duration::from_millis(100);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// The number of digests that a replica keeps.
 const HISTORY_MAX: usize = 4096;
+/// The number of snapshots whose digest a replica keeps.
+const SNAPSHOTS_MAX: usize = 16;
 /// Binaries that support this cluster version compare their contents, whatever the version of the cluster is.
 pub(crate) const COMPARES_SINCE_LEVEL: u16 = 8;
 /// The number of comparisons whose result a replica keeps for slower ones.
@@ -51,6 +53,8 @@ impl std::error::Error for Diverged {}
 pub(crate) struct DigestHistory {
     /// The running digests after the most recent entries, by index.
     running: Mutex<VecDeque<(u64, u64)>>,
+    /// The running digests of the most recent snapshots, newest first. Backups need them where the log is purged.
+    snapshots: Mutex<VecDeque<(u64, u64)>>,
     /// The most recent comparisons of contents, newest first.
     contents: Mutex<VecDeque<(LogPoint, ContentState)>>,
 }
@@ -64,9 +68,22 @@ impl DigestHistory {
         history.push_back((index, digest));
     }
 
-    pub(super) fn at(&self, index: u64) -> Option<u64> {
+    /// Records the digest of a state that is saved or loaded.
+    pub(crate) fn record_snapshot(&self, state: &quorate_keyspace::Keyspace) {
+        if !state.is_metadata_only() {
+            let mut snapshots = self.snapshots.lock().expect("not poisoned");
+            snapshots.push_front((state.index(), state.digest()));
+            snapshots.truncate(SNAPSHOTS_MAX);
+        }
+    }
+
+    pub(crate) fn at(&self, index: u64) -> Option<u64> {
         let history = self.running.lock().expect("not poisoned");
-        history.binary_search_by_key(&index, |(index, _)| *index).ok().map(|at| history[at].1)
+        let recent = history.binary_search_by_key(&index, |(index, _)| *index).ok().map(|at| history[at].1);
+        recent.or_else(|| {
+            let snapshots = self.snapshots.lock().expect("not poisoned");
+            snapshots.iter().find(|(at, _)| *at == index).map(|(_, digest)| *digest)
+        })
     }
 
     pub(crate) fn set_contents(&self, point: LogPoint, state: ContentState) {

@@ -2,12 +2,47 @@
 
 use std::io;
 use std::rc::Rc;
+use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_env::timeout;
+use quorate_keyspace::Keyspace;
 
 use super::executor::{Executor, on_executor};
 use crate::backup::bundle;
+use crate::backup::position::OwnPosition;
 use crate::snapshot::{Pin, READ_BYTES, SnapshotFile, SnapshotStore};
+use crate::transport::messages::{Request, Response};
+
+/// How long a node waits for the leader when it is asked about a position.
+const POSITION_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl super::Replica {
+    /// What this node knows of an index at which archived files end.
+    pub async fn own_position(&self, index: u64) -> OwnPosition {
+        // Only committed entries are archived. So if a node lacks one after it has caught up, that entry has another history.
+        let is_applied = || self.with_keyspace(Keyspace::index) >= index;
+        if !is_applied() && timeout(POSITION_TIMEOUT, self.catch_up()).await.is_err() {
+            return OwnPosition::Lagging;
+        }
+        if !is_applied() {
+            return OwnPosition::BeyondEnd;
+        }
+
+        let consensus = self.consensus();
+        if !self.is_non_hosting() {
+            let term = consensus.log.term_of(consensus.shard(), index);
+            return OwnPosition::Applied { term, digest: consensus.digests.at(index) };
+        }
+
+        let leader = self.shared.inner.borrow().target.leader;
+        let Some(leader) = leader else { return OwnPosition::Lagging };
+        match consensus.call(leader, Request::DigestAt(index), POSITION_TIMEOUT).await {
+            Ok(Response::Digest(digest)) => OwnPosition::Applied { term: None, digest },
+            _ => OwnPosition::Lagging,
+        }
+    }
+}
 
 /// A base backup that a running node streams out.
 pub struct Backup {

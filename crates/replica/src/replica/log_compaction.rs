@@ -33,6 +33,8 @@ const SNAPSHOT_SLICE_BYTES_MAX: usize = 1 << 20;
 const SNAPSHOT_PIECE_BYTES: usize = 128 << 10;
 /// How long after its last request the log archiver is expected back.
 const ARCHIVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// This many archived entries are retained too, because their last batch proves that the log continues the archive.
+const ARCHIVED_ENTRIES_KEPT: u64 = 8;
 
 /// A snapshot being written.
 pub(super) struct SnapshotInProgress {
@@ -96,7 +98,13 @@ impl LogGrowth {
     /// The index up to which a shard purges for the sake of other shards. It spares the entries that are about to be archived.
     fn limit_for_archiver(&self, covered: u64) -> u64 {
         let followed = self.archiver_position.filter(|(_, at)| at.elapsed() < ARCHIVER_TIMEOUT);
-        followed.map_or(covered, |(index, _)| index.max(self.damaged_until).min(covered))
+        followed
+            .map_or(covered, |(index, _)| self.before_archived(index).max(self.damaged_until).min(covered))
+    }
+
+    /// The last entry that may be purged if the archive ends at `index`. Where a snapshot ends, its digest identifies the position.
+    fn before_archived(&self, index: u64) -> u64 {
+        if index < self.covered { index.saturating_sub(ARCHIVED_ENTRIES_KEPT) } else { index }
     }
 
     /// Records that the log was purged up to `upto`.
@@ -225,7 +233,7 @@ impl Replica {
             return u64::MAX;
         }
         let most = inner.options.follower_log_max.max(inner.growth.last_snapshot_bytes);
-        let retained = inner.growth.retained;
+        let retained = inner.growth.retained.map(|index| inner.growth.before_archived(index));
         let backups = retained.map_or(u64::MAX, |index| index.max(inner.growth.purgeable(most).unwrap_or(0)));
         let (most, log) =
             ((inner.options.limits)().backlog_bytes_max, consensus.log.state(consensus.shard()));
@@ -335,7 +343,7 @@ impl Replica {
         };
         if applied <= index {
             // Terms never decrease within a log, so a log that is past that term never gets that entry.
-            return Ok((applied_term <= term || is_injected(Bug::RecoveryKeepsBackupChain)).then(Vec::new));
+            return Ok((applied_term <= term).then(Vec::new));
         }
         if self.is_non_hosting() {
             return self.remote_log_after(index, term).await;
@@ -408,6 +416,7 @@ impl Replica {
         inner.conflict_archive.follow(&mut keyspace);
         inner.changesets.flush();
         inner.conflict_archive.flush();
+        inner.digest_history.record_snapshot(&keyspace);
         *inner.keyspace.exclusive() = keyspace;
         self.note_clock(inner);
         let index = inner.keyspace.index();
@@ -456,6 +465,7 @@ impl Inner {
         self.changesets.flush();
         self.conflict_archive.flush();
         let writer = self.snapshots.create(&meta);
+        self.digest_history.record_snapshot(&self.keyspace);
         self.keyspace.exclusive().snapshot_begin();
         let version = self.keyspace.version();
         self.snapshot_in_progress = Some(SnapshotInProgress {

@@ -8,6 +8,7 @@ use futures_util::future::{join_all, try_join_all};
 use quorate_env::{clock, timeout};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::{CommandError, Keyspace};
+use quorate_replica::backup::position::OwnPosition;
 use quorate_replica::backup::{TAIL_BYTES_MAX, log_archive};
 use quorate_replica::{Backup, PinnedSnapshot, Replica};
 
@@ -25,6 +26,8 @@ const TRIES: (usize, Duration) = (20, Duration::from_millis(200));
 
 /// The setting with the entry of shard 0 after which a base backup was last requested.
 const REQUESTED: &str = "backup.requested";
+/// The setting `TIMELINE:CHAIN`. On the timeline with the first ID, backups have the second one.
+const CHAIN: &str = "backup.chain";
 
 const SHARDS_CHANGING: CommandError = CommandError::fixed(
     "TRYAGAIN the shards kept changing while their snapshots were written: there is no backup yet",
@@ -36,7 +39,7 @@ const WHICH_SHARD: CommandError = CommandError::fixed(
     "ERR this cluster has several shards, and the log of one is not a backup: use `quorate backup` of its version",
 );
 const USAGE: CommandError = CommandError::fixed(
-    "ERR usage: QUORATE BACKUP NOW | BEGIN | READ offset | CLUSTER | SHARDS | LOG index term [shard]",
+    "ERR usage: QUORATE BACKUP NOW | BEGIN | READ offset | CLUSTER | SHARDS | LOG index term [shard] | POSITION index shard | FORK cluster",
 );
 const BEHIND: CommandError = CommandError::fixed(
     "CLUSTERDOWN this node cannot determine the last acknowledged write: a backup from it might lack writes",
@@ -52,14 +55,14 @@ const NOT_BEGUN: CommandError =
 /// - `LOG index term [shard]` returns the entries after the given one, if there are any yet. It returns nil if this node's log does not
 ///   continue from there.
 /// - `CLUSTER` returns the cluster ID, and `SHARDS` the number of logs.
+/// - `POSITION index shard` returns the term and the running digest of an entry, or nil if the committed log ends before it.
+/// - `FORK cluster` replaces that cluster ID with a random one.
 pub(super) async fn backup(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
     let done = match &args[2..] {
         [word] if word.eq_ignore_ascii_case(b"now") => request_base(&node, &connection).await,
         [word] if word.eq_ignore_ascii_case(b"begin") => begin(&node, &connection).await,
         [word] if word.eq_ignore_ascii_case(b"cluster") => {
-            connection.reply(&mut |reply| {
-                reply.bulk(node.cluster.consensus().identity().backup_cluster().as_bytes())
-            });
+            connection.reply(&mut |reply| reply.bulk(node.backup_chain().as_bytes()));
             Ok(())
         }
         [word] if word.eq_ignore_ascii_case(b"shards") => {
@@ -70,6 +73,13 @@ pub(super) async fn backup(node: Rc<Node>, connection: Rc<Connection>, args: Vec
             log(&node, &connection, index, term, shard.first().map(Vec::as_slice)).await
         }
         [word, offset] if word.eq_ignore_ascii_case(b"read") => read(&connection, offset).await,
+        [word, index, shard] if word.eq_ignore_ascii_case(b"position") => {
+            position(&node, &connection, index, shard).await
+        }
+        [word, chain] if word.eq_ignore_ascii_case(b"fork") => {
+            let left = node.leave_backup_chain(&String::from_utf8_lossy(chain)).await;
+            left.map(|()| connection.reply(&mut |reply| reply.ok()))
+        }
         _ => Err(USAGE),
     };
     if let Err(error) = done {
@@ -95,6 +105,48 @@ async fn request_base(node: &Node, connection: &Connection) -> Result<(), Comman
 }
 
 impl Node {
+    /// The cluster ID in the names of backups. Each timeline has its own, and so has each history that backups have found to be new.
+    #[must_use]
+    pub fn backup_chain(&self) -> String {
+        let timeline = self.cluster.consensus().identity().backup_cluster();
+        let forked = self.replica.with_keyspace(|keyspace| {
+            let (of, chain) = str::from_utf8(keyspace.metadata().get(CHAIN)?).ok()?.split_once(':')?;
+            (of == timeline).then(|| chain.to_owned())
+        });
+        forked.unwrap_or(timeline)
+    }
+
+    /// Gives the backups a new cluster ID, unless they have left `chain` already.
+    pub async fn leave_backup_chain(&self, chain: &str) -> Result<(), CommandError> {
+        catch_up(std::slice::from_ref(&self.replica)).await?;
+        if self.backup_chain() != chain {
+            return Ok(());
+        }
+
+        // A virtual machine that is reverted with its memory may repeat its random numbers.
+        let id = self.random() ^ quorate_env::wall_ms();
+        let value = format!("{}:{id:016x}", self.cluster.consensus().identity().backup_cluster());
+        Call::write(&self.replica, 0, &[b"\0directory.set", CHAIN.as_bytes(), value.as_bytes()])
+            .answer()
+            .await?;
+        Ok(())
+    }
+
+    /// [`Replica::own_position`] for a shard, which may not exist in this history.
+    pub async fn backup_position(&self, shard: usize, index: u64) -> OwnPosition {
+        let replica = self.shards.opened().get(shard).cloned();
+        if let Some(replica) = replica {
+            return replica.own_position(index).await;
+        }
+
+        let is_current = catch_up(std::slice::from_ref(&self.replica)).await.is_ok();
+        if is_current && shard >= self.backup_shard_count() {
+            OwnPosition::BeyondEnd
+        } else {
+            OwnPosition::Lagging
+        }
+    }
+
     /// The entry of shard 0 after which `QUORATE BACKUP NOW` was last executed.
     #[must_use]
     pub fn base_backup_requested_at(&self) -> Option<u64> {
@@ -240,7 +292,7 @@ async fn begin(node: &Rc<Node>, connection: &Rc<Connection>) -> Result<(), Comma
     connection.reply(&mut |reply| {
         reply.map(4);
         reply.bulk(b"cluster");
-        reply.bulk(node.cluster.consensus().identity().backup_cluster().as_bytes());
+        reply.bulk(node.backup_chain().as_bytes());
         reply.bulk(b"term");
         reply.int(backup.term() as i64);
         reply.bulk(b"index");
@@ -277,6 +329,28 @@ async fn log(
         Some(entries) => reply.bulk(entries),
         None => reply.null(),
     });
+    Ok(())
+}
+
+async fn position(
+    node: &Node,
+    connection: &Connection,
+    index: &[u8],
+    shard: &[u8],
+) -> Result<(), CommandError> {
+    match node.backup_position(count(shard)? as usize, count(index)?).await {
+        OwnPosition::Lagging => return Err(BEHIND),
+        OwnPosition::BeyondEnd => connection.reply(&mut |reply| reply.null()),
+        OwnPosition::Applied { term, digest } => connection.reply(&mut |reply| {
+            reply.array(2);
+            for number in [term, digest] {
+                match number {
+                    Some(number) => reply.int(number.cast_signed()),
+                    None => reply.null(),
+                }
+            }
+        }),
+    }
     Ok(())
 }
 

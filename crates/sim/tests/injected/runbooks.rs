@@ -34,11 +34,6 @@ fn the_operator_finds_a_takeover_that_does_nothing() {
 }
 
 #[test]
-fn the_operator_finds_backups_that_stop_after_a_recovery() {
-    find(Bug::RecoveryKeepsBackupChain, Promise::Restorable, 15);
-}
-
-#[test]
 #[ignore = "make operator-bugs"]
 fn the_operator_finds_a_removal_that_defeats_the_arbiter() {
     find(Bug::RemovalIgnoresTimeline, Promise::OneWriter, 378);

@@ -5,12 +5,14 @@
 //! | module | purpose |
 //! |---|---|
 //! | `replay` | replays the log of one shard |
+//! | `archived_log` | reads log files, and refuses those of another history |
 //! | `shards` | replays all shards together, keeping cross-shard transactions atomic |
 //! | `outline` | finds the same point with one log in memory at a time |
 //! | `spread` | picks each shard from the data directories of a spread cluster |
 //! | `deletions` | finds mass deletions |
 //! | `verify` | verifies a backup location and finds its gaps |
 
+mod archived_log;
 pub mod deletions;
 mod outline;
 mod replay;

@@ -3,17 +3,16 @@
 use std::collections::VecDeque;
 use std::io;
 use std::path::Path;
-use std::rc::Rc;
 
 use quorate_env::Env;
 use quorate_keyspace::batch::parse_header;
 use quorate_keyspace::{DATABASES_DEFAULT, Host, Keyspace, NoHost, Outcome};
 use quorate_log::{Entry, Log, Options, ShardId};
 
+use super::archived_log::ArchivedLog;
 use super::outline::OutlineFile;
 use super::{READ_BYTES, RecoveryPoint, command_offset};
 use crate::backup::Base;
-use crate::backup::log_archive::Archive;
 use crate::codec::EntryKind;
 use crate::recovery::data_directory::{shard_count, snapshot_files, snapshots_of};
 use crate::snapshot::load::load;
@@ -21,7 +20,7 @@ use crate::snapshot::load::load;
 /// The source of the entries.
 pub(super) enum Source {
     Log(Log, ShardId),
-    Archive(Rc<Archive>, usize),
+    Archive(Box<ArchivedLog>),
     Outline(OutlineFile),
     /// There are no more entries.
     Ended,
@@ -29,7 +28,7 @@ pub(super) enum Source {
 
 impl Source {
     /// Reads some entries from index `next` on. An empty result means the end of the log.
-    fn read(&mut self, next: u64) -> io::Result<VecDeque<Entry>> {
+    fn read(&mut self, next: u64, state: &Keyspace) -> io::Result<VecDeque<Entry>> {
         match self {
             Self::Log(log, shard) => {
                 let last = log.state(*shard).last.map_or(0, |(index, _)| index);
@@ -37,7 +36,7 @@ impl Source {
                     if next <= last { log.read(*shard, next..last + 1, READ_BYTES)? } else { Vec::new() };
                 Ok(entries.into())
             }
-            Self::Archive(archive, shard) => archive.read(*shard, next),
+            Self::Archive(log) => log.read(next, state),
             Self::Outline(file) => file.read(),
             Self::Ended => Ok(VecDeque::new()),
         }
@@ -62,6 +61,8 @@ pub struct Replay {
     pub(super) horizon: u64,
     /// Entries that have been read but not applied.
     ahead: VecDeque<Entry>,
+    /// The source has no more entries.
+    has_ended: bool,
 }
 
 impl Replay {
@@ -100,16 +101,19 @@ impl Replay {
 
     /// Starts from a base backup.
     pub(super) fn from_base(Base { keyspace, horizon, tail }: Base, source: Source) -> Self {
-        Self { source, base_ms: keyspace.time_ms(), keyspace, horizon, ahead: tail }
+        Self { source, base_ms: keyspace.time_ms(), keyspace, horizon, ahead: tail, has_ended: false }
     }
 
     /// Returns an upcoming entry, after skipping `skipped` entries.
     pub(super) fn peek(&mut self, skipped: usize) -> io::Result<Option<Entry>> {
-        while self.ahead.len() <= skipped {
+        if let Source::Archive(log) = &mut self.source {
+            log.confirm(&self.keyspace)?;
+        }
+        while self.ahead.len() <= skipped && !self.has_ended {
             let last = self.ahead.back().map_or(self.keyspace.index(), |entry| entry.index);
-            let more = self.source.read(last + 1)?;
+            let more = self.source.read(last + 1, &self.keyspace)?;
             if more.is_empty() {
-                self.source = Source::Ended;
+                self.has_ended = true;
                 break;
             }
             self.ahead.extend(more);

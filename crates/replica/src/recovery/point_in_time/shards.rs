@@ -20,6 +20,7 @@ use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::{DATABASES_DEFAULT, Keyspace, MergeError, NoHost, TxnId, TxnRecord};
 use quorate_log::{Log, ShardId};
 
+use super::archived_log::ArchivedLog;
 use super::outline::NewScratchFile;
 use super::replay::{Replay, Source, time_of};
 use super::{RecoveryPoint, RecoveryTarget, refused};
@@ -93,10 +94,8 @@ impl ClusterReplay {
         let open = move |shard| {
             let base =
                 if shard < base_count { load(shard)? } else { Base::of(Keyspace::new(DATABASES_DEFAULT)) };
-            Ok(Replay::from_base(
-                base,
-                archive.clone().map_or(Source::Ended, |archive| Source::Archive(archive, shard)),
-            ))
+            let log = archive.clone().map(|archive| Box::new(ArchivedLog::after(&base, archive, shard)));
+            Ok(Replay::from_base(base, log.map_or(Source::Ended, Source::Archive)))
         };
         Self::open(base_count, count, Rc::new(open), outlining)
     }

@@ -11,14 +11,17 @@ use quorate_log::{Log, ShardId};
 
 use super::replay::{Replay, Source};
 use super::shards::{ClusterReplay, Outlining};
-use super::{RecoveryTarget, open_log_read_only, reach, refused};
+use super::{READ_BYTES, RecoveryTarget, open_log_read_only, reach, refused};
 use crate::backup::Base;
+use crate::backup::position::BatchId;
 use crate::identity::Identity;
 use crate::recovery::data_directory::{shard_count, snapshots_of};
 use crate::snapshot::load::load_as;
 
 /// A larger snapshot has data.
 const METADATA_BYTES_MAX: u64 = 1 << 20;
+/// How far back two logs are searched for a batch with the same index and term.
+const COMPARED_ENTRIES_MAX: usize = 100_000;
 
 /// A copy of a shard in a data directory.
 #[derive(Clone)]
@@ -58,6 +61,37 @@ fn last_entry(env: &Env, dir: &Path, log: &Log, shard: ShardId) -> io::Result<Op
     Ok(last.filter(|(_, index)| *index > 0))
 }
 
+/// Whether two copies have different batches with the same index and term, which only a volume restore causes.
+fn have_other_histories(shard: ShardId, one: &StoredCopy, other: &StoredCopy) -> bool {
+    let batch = |copy: &StoredCopy, index: u64| {
+        BatchId::of(copy.log.read(shard, index..index + 1, READ_BYTES).ok()?.first()?)
+    };
+    for index in (1..=one.last.1.min(other.last.1)).rev().take(COMPARED_ENTRIES_MAX) {
+        let Some(terms) = one.log.term_of(shard, index).zip(other.log.term_of(shard, index)) else { break };
+        if terms.0 == terms.1
+            && let Some(batches) = batch(one, index).zip(batch(other, index))
+        {
+            return batches.0 != batches.1;
+        }
+    }
+    false
+}
+
+/// Refuses copies of two histories. Their shards would combine to a state that has never existed.
+fn check_one_history(shard: ShardId, copies: &[StoredCopy]) -> io::Result<()> {
+    for (n, one) in copies.iter().enumerate() {
+        if let Some(other) = copies[..n].iter().find(|other| have_other_histories(shard, one, other)) {
+            return refused(format!(
+                "{} and {} have different histories of shard {}: give only directories from before a volume restore, or only later ones",
+                other.dir.display(),
+                one.dir.display(),
+                shard.0
+            ));
+        }
+    }
+    Ok(())
+}
+
 impl StoredCopies {
     /// Inspects the locked data directories of stopped nodes. Those of witnesses are skipped. Blocks, and changes nothing.
     pub fn find(env: &Env, dirs: &[PathBuf]) -> io::Result<Self> {
@@ -78,6 +112,9 @@ impl StoredCopies {
                 let copy = |last| StoredCopy { dir: dir.clone(), last, log: log.clone() };
                 shards[shard as usize].extend(last_entry(env, dir, &log, ShardId(shard))?.map(copy));
             }
+        }
+        for (shard, copies) in (0..).zip(&shards) {
+            check_one_history(ShardId(shard), copies)?;
         }
         shards.iter_mut().for_each(|copies| copies.sort_by_key(|copy| std::cmp::Reverse(copy.last)));
         Ok(Self(shards))

@@ -6,6 +6,7 @@ use std::{fmt, io};
 
 use quorate_keyspace::{Keyspace, NoHost};
 
+use super::archived_log::OtherHistory;
 use super::shards::ClusterReplay;
 use crate::backup::log_archive::{Archive, Name};
 use crate::calendar::{stamp_ms, utc};
@@ -19,6 +20,8 @@ pub struct Gap {
     pub to_ms: Option<u64>,
     /// What is missing or unreadable.
     pub why: String,
+    /// The files before and after it belong to different histories.
+    pub is_fork: bool,
 }
 
 impl fmt::Display for Gap {
@@ -38,8 +41,10 @@ pub(super) fn replay_all(
 ) -> io::Result<(ClusterReplay, Vec<Gap>)> {
     let (mut gaps, mut open, mut last) = (Vec::new(), None::<Gap>, None::<ClusterReplay>);
     let mut reached = Vec::new();
-    for name in archive.backups(|_| true).iter().rev() {
-        if archive.is_within(name, &reached) {
+    let mut contradicting = None::<Name>;
+    let backups = archive.backups(|_| true);
+    for name in backups.iter().rev() {
+        if archive.is_within(name, &reached) || Some(name) < contradicting.as_ref() {
             continue;
         }
         let mut shards = match archive.bases(name) {
@@ -54,7 +59,7 @@ pub(super) fn replay_all(
             Ok(bases) => ClusterReplay::from_bases(bases, Some(archive)),
             Err(error) => {
                 let from_ms = last.as_ref().map(ClusterReplay::time_ms).or(stamp_ms(&name.time)).unwrap_or(0);
-                open.get_or_insert(Gap { from_ms, to_ms: None, why: error.to_string() });
+                open.get_or_insert(Gap { from_ms, to_ms: None, why: error.to_string(), is_fork: false });
                 continue;
             }
         };
@@ -62,6 +67,7 @@ pub(super) fn replay_all(
             from_ms: before.states().map(Keyspace::time_ms).min().unwrap_or(0),
             to_ms: None,
             why: format!("the log before {name} is missing"),
+            is_fork: false,
         });
         gaps.extend(
             open.take()
@@ -69,9 +75,19 @@ pub(super) fn replay_all(
                 .map(|gap| Gap { to_ms: Some(shards.time_ms()).max(stamp_ms(&name.time)), ..gap }),
         );
         let outcome = replay(name, &mut shards).and_then(|()| shards.check_new_shards());
-        open =
-            outcome.err().map(|error| Gap { from_ms: shards.time_ms(), to_ms: None, why: error.to_string() });
         reached = shards.states().map(Keyspace::index).collect();
+        if let Err(error) = outcome {
+            let fork = OtherHistory::of(&error);
+            let mut from_ms = shards.time_ms();
+            if let Some(base) = fork.and_then(|fork| fork.base.as_ref()) {
+                // The histories were joined somewhere after the previous base backup. The replay starts again with this one.
+                let previous = backups.iter().find(|other| *other < base);
+                from_ms = previous.and_then(|previous| stamp_ms(&previous.time)).unwrap_or(0);
+                contradicting = Some(base.clone());
+                reached.clear();
+            }
+            open = Some(Gap { from_ms, to_ms: None, why: error.to_string(), is_fork: fork.is_some() });
+        }
         last = Some(shards);
     }
     match last {
@@ -92,6 +108,8 @@ pub struct Verified {
     pub faults: Vec<String>,
     /// Whether the location holds any log. Otherwise only the moments of its base backups can be restored.
     pub has_log: bool,
+    /// The state depends on log files that record no identity, and that no later base backup confirms.
+    pub is_unconfirmed: bool,
 }
 
 /// Replays the whole log, and compares the digest with that of each base backup on the way. Blocks, and changes nothing.
@@ -120,10 +138,14 @@ pub fn verify(archive: Archive) -> io::Result<Verified> {
                 let (index, digest) = (state.index(), state.digest());
                 for (name, there) in due.remove(&(shard, index)).unwrap_or_default() {
                     if there != digest {
-                        faults.push(format!(
+                        let why = format!(
                             "{name} holds another state than the log before it leads to: at entry {index} of shard {shard} the \
                              digest is {digest:016x}, there {there:016x}"
-                        ));
+                        );
+                        if name > first {
+                            return Err(io::Error::other(OtherHistory { why, base: Some(name.clone()) }));
+                        }
+                        faults.push(why);
                     } else if name != first {
                         left.entry(name).and_modify(|left| *left -= 1);
                     }
@@ -135,5 +157,13 @@ pub fn verify(archive: Archive) -> io::Result<Verified> {
     })?;
     faults.retain(|fault| gaps.iter().all(|gap| gap.why != *fault));
     let compared = left.values().filter(|left| **left == 0).count();
-    Ok(Verified { state: shards.merge()?, compared, gaps, faults, has_log: archive.has_log() })
+    let is_unconfirmed = archive.has_unidentified_log_after(&names[0]);
+    Ok(Verified {
+        state: shards.merge()?,
+        compared,
+        gaps,
+        faults,
+        has_log: archive.has_log(),
+        is_unconfirmed,
+    })
 }

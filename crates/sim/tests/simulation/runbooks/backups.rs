@@ -1,7 +1,10 @@
 //! Continuous backups, and the checker `restorable`.
 //!
-//! The shipper of the crate `backup` needs threads and real files. This one makes the same calls to the node, and draws the same
-//! conclusions from them. The files are restored and verified by the code of `quorate restore`.
+//! Each node runs the shipper of the crate `backup`, with a location in memory. The files are restored and verified by the code of
+//! `quorate restore`. A restore must yield a state that has existed, with every write that a shipper has reported as restorable.
+
+#[cfg(test)]
+mod tests;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,117 +13,107 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_env::{Env, Instant, Op, wall_ms};
+use quorate_backup::{MemoryStore, Progress, Schedule, run_simulated_schedule};
+use quorate_cluster::config::Config;
+use quorate_env::{Env, Op, wall_ms};
 use quorate_keyspace::Keyspace;
-use quorate_replica::backup::BackupVerifier;
-use quorate_replica::backup::log_archive::{self, Archive, ArchiveStore, Directory, Name};
-use quorate_replica::calendar::stamp;
-use quorate_replica::recovery::point_in_time::{self, RecoverySource, RecoveryTarget};
+use quorate_replica::backup::log_archive::{Archive, ArchiveStore, Name};
+use quorate_replica::recovery::point_in_time::{self, RecoverySource, RecoveryTarget, Verified};
 use quorate_session::Node;
 use quorate_sim::checkers::Promise;
 
 use super::clients::{KEY_PREFIX, parse_id};
-use super::history::{History, TimelineId};
-use super::hosts::timeline_of;
+use super::history::{History, TimelineId, Write, WriteId};
+use super::hosts::{CLOCK_ERROR_MS_MAX, timeline_of};
 use super::{Operator, SECOND, STEP};
+
+/// The reported time may come from the clock of another node.
+const CLOCK_SKEW_MS: u64 = 2 * CLOCK_ERROR_MS_MAX.unsigned_abs();
 
 /// A shipper's report that a chain has every write that is older than `age`.
 struct Report {
     chain: String,
     timeline: TimelineId,
     age: Duration,
+    /// When the shipper started.
+    started: Duration,
+    /// The writes that its node has applied.
+    applied: BTreeSet<WriteId>,
 }
 
-/// The backup location, with one directory for each cluster ID.
+impl Report {
+    /// Whether a write belongs to the history of the node. A revert of volumes abandons writes without starting a timeline.
+    fn covers(&self, write: &Write) -> bool {
+        let continues = || self.applied.iter().all(|id| write.journal.contains(id));
+        let is_own = self.applied.contains(&write.id) || (write.sent >= self.started && continues());
+        write.timeline == self.timeline && is_own
+    }
+}
+
+/// What the shippers have reported of a chain.
+#[derive(Default)]
+struct Claim {
+    until: Duration,
+    writes: BTreeSet<WriteId>,
+    reports: u32,
+}
+
+/// The backup location of all clusters.
 pub(super) struct Backups {
     env: Env,
+    location: MemoryStore,
     reports: Rc<RefCell<Vec<Report>>>,
-    /// For each chain and timeline: up to when it is restorable, and the number of reports.
-    complete: BTreeMap<(String, TimelineId), (Duration, u32)>,
+    claims: BTreeMap<(String, TimelineId), Claim>,
 }
 
-fn directory(env: &Env, chain: &str) -> Directory {
-    Directory { env: env.clone(), dir: Path::new("backups").join(chain) }
+/// The files of one chain. They are unpacked to the operator's disk.
+struct Chain {
+    env: Env,
+    location: MemoryStore,
+    id: String,
 }
 
-fn put(location: &Directory, name: &Name, bytes: Vec<u8>) -> io::Result<()> {
-    let path: PathBuf = location.dir.join(name.to_string());
-    location.env.disk.create_dir(&location.dir)?;
-    let write = Op::Write { path: path.as_path().into(), offset: 0, bufs: vec![bytes.into()] };
-    location.env.disk.run(vec![Op::Create { path, len: 0 }, write])
-}
+impl ArchiveStore for Chain {
+    fn names(&self) -> io::Result<Vec<Name>> {
+        Ok(self.location.names().into_iter().filter(|name| name.cluster == self.id).collect())
+    }
 
-/// The follower with the lowest ID that is up ships the backups, or else the leader.
-fn is_shipping_node(node: &Node) -> bool {
-    let (leader, members) = (node.cluster().view().leader, node.cluster().liveness().members);
-    let follower = members.values().find(|seen| seen.is_voter && Some(seen.id) != leader && seen.is_up());
-    follower.map(|seen| seen.id).or(leader) == Some(node.cluster().node_id())
-}
-
-fn chain_of(node: &Node) -> String {
-    node.cluster().consensus().identity().backup_cluster()
-}
-
-async fn ship_base(node: &Rc<Node>, env: &Env) -> io::Result<()> {
-    let (backup, mut bytes) = (node.begin_backup().await.map_err(io::Error::other)?, Vec::new());
-    let name = Name {
-        last: backup.index(),
-        term: backup.term(),
-        time: stamp(wall_ms()),
-        cluster: chain_of(node),
-        ..Name::default()
-    };
-    while (bytes.len() as u64) < backup.bytes() {
-        let piece = backup.read(bytes.len() as u64).await?;
-        if piece.is_empty() {
-            return Err(io::ErrorKind::UnexpectedEof.into());
+    fn open(&self, name: &Name) -> io::Result<PathBuf> {
+        let dir = Path::new("backups");
+        let path = dir.join(name.to_string());
+        if self.env.disk.len(&path)?.is_none() {
+            let contents = self.location.unpack(name).map_err(io::Error::other)?;
+            let write = Op::Write { path: path.as_path().into(), offset: 0, bufs: vec![contents.into()] };
+            self.env.disk.create_dir(dir)?;
+            self.env.disk.run(vec![Op::Create { path: path.clone(), len: 0 }, write])?;
         }
-        bytes.extend_from_slice(&piece);
+        Ok(path)
     }
-    // The real shipper does not publish a damaged snapshot either.
-    let mut verifier = BackupVerifier::default();
-    verifier.update(&bytes)?;
-    let marks = verifier.other_shards().unwrap_or_default().to_vec();
-    verifier.finish()?;
-    let location = directory(env, &name.cluster);
-    for (shard, (last, term)) in (1..).zip(marks) {
-        put(&location, &Name { shard, last, term, ..name.clone() }, Vec::new())?;
-    }
-    put(&location, &name, bytes)
-}
 
-/// Ships the log of a shard after `end`. Returns false if the node's log does not continue from there.
-async fn ship_log(node: &Node, location: &Directory, mut end: Name) -> io::Result<bool> {
-    loop {
-        let entries = node.backup_log_after(end.shard, end.last, end.term).await?;
-        let Some(entries) = entries.filter(|_| chain_of(node) == end.cluster) else { return Ok(false) };
-        let Some(last) = log_archive::verify_chunk(&entries)? else { return Ok(true) };
-        end = Name {
-            first: Some(end.last + 1),
-            last: last.index,
-            term: last.term,
-            time: stamp(wall_ms()),
-            ..end
-        };
-        put(location, &end, [&log_archive::MAGIC[..], &entries].concat())?;
+    fn location(&self) -> String {
+        self.id.clone()
     }
 }
 
-/// Continues the node's chain where its files end, or else takes a base backup.
-async fn ship(node: &Rc<Node>, env: &Env) -> io::Result<Option<Report>> {
-    let (chain, timeline, began) = (chain_of(node), timeline_of(node.cluster()), Instant::now());
-    let read_age =
-        node.cluster().groups().iter().try_fold(Duration::ZERO, |age, log| Some(age.max(log.read_age()?)));
-    let (location, mut shard) = (directory(env, &chain), 0);
-    // The shipped entries may create a shard.
-    while shard < node.backup_shard_count() {
-        let start = (shard > 0).then(|| Name { shard, cluster: chain.clone(), ..Name::default() });
-        match location.names()?.into_iter().filter(|name| name.shard == shard).max().or(start) {
-            Some(end) if ship_log(node, &location, end.clone()).await? => shard += 1,
-            _ => return ship_base(node, env).await.map(|()| None),
-        }
-    }
-    Ok(read_age.map(|age| Report { chain, timeline, age: age + began.elapsed() }))
+fn writes_in(state: &Keyspace) -> BTreeSet<WriteId> {
+    let mut writes = BTreeSet::new();
+    state.for_each_key(0, &mut |key| {
+        writes.extend(key.strip_prefix(KEY_PREFIX.as_bytes()).and_then(parse_id))
+    });
+    writes
+}
+
+/// What the status of a node says about its backups now.
+fn report_of(node: &Node, progress: &Progress, started: Duration) -> Option<Report> {
+    let stats = progress.stats();
+    let complete_ms = stats.complete_ms.filter(|_| stats.chain == node.backup_chain())?;
+    Some(Report {
+        chain: stats.chain,
+        timeline: timeline_of(node.cluster()),
+        age: Duration::from_millis((wall_ms() + CLOCK_SKEW_MS).saturating_sub(complete_ms)),
+        started,
+        applied: node.replicas().iter().flat_map(|replica| replica.with_keyspace(writes_in)).collect(),
+    })
 }
 
 impl Operator {
@@ -132,15 +125,22 @@ impl Operator {
         }
         let Some(node) = host.sim.with_node(&self.world, Rc::clone) else { return };
         host.ships_backups = true;
-        let (env, reports) = (self.backups.env.clone(), self.backups.reports.clone());
-        self.world.spawn(host.sim.machine(), async move {
+
+        // The parameters are not those of the cluster, in which a restore clears `backup-to`.
+        let config = Config::default();
+        config.set_at_start("backup-to", "memory").expect("any text is valid");
+        let progress = Progress::default();
+        let schedule = Schedule { config, cluster: node.cluster().clone(), progress: progress.clone() };
+        let machine = host.sim.machine();
+        self.world
+            .spawn(machine, run_simulated_schedule(schedule, node.clone(), self.backups.location.clone()));
+
+        let reports = self.backups.reports.clone();
+        let started = self.now();
+        self.world.spawn(machine, async move {
             loop {
-                if is_shipping_node(&node)
-                    && let Ok(Some(report)) = ship(&node, &env).await
-                {
-                    reports.borrow_mut().push(report);
-                }
-                quorate_env::sleep(SECOND).await;
+                reports.borrow_mut().extend(report_of(&node, &progress, started));
+                quorate_env::sleep(SECOND / 2).await;
             }
         });
     }
@@ -148,23 +148,23 @@ impl Operator {
 
 impl Backups {
     pub(super) fn new(env: Env) -> Self {
-        Self { env, reports: Rc::default(), complete: BTreeMap::new() }
+        Self { env, location: MemoryStore::default(), reports: Rc::default(), claims: BTreeMap::new() }
     }
 
     /// The chains that were reported as restorable. The most recent one is last.
     pub(super) fn chains(&self) -> Vec<String> {
-        let by_time =
-            BTreeSet::from_iter(self.complete.iter().map(|((chain, _), (until, _))| (until, chain)));
+        let by_time = BTreeSet::from_iter(self.claims.iter().map(|((chain, _), claim)| (claim.until, chain)));
         by_time.into_iter().map(|(_, chain)| chain.clone()).collect()
     }
 
     /// Whether the backups of a timeline were reported as restorable up to this time.
     pub(super) fn have_reached(&self, timeline: TimelineId, time: Duration) -> bool {
-        self.complete.iter().any(|((_, of), (until, _))| *of == timeline && *until >= time)
+        self.claims.iter().any(|((_, of), claim)| *of == timeline && claim.until >= time)
     }
 
     fn archive(&self, chain: &str) -> io::Result<Archive> {
-        Archive::open(&self.env, Box::new(directory(&self.env, chain)), None)
+        let files = Chain { env: self.env.clone(), location: self.location.clone(), id: chain.to_owned() };
+        Archive::open(&self.env, Box::new(files), None)
     }
 
     /// The newest state in a chain.
@@ -178,46 +178,70 @@ impl Backups {
 
     /// Checks the reports of the last step. A restore is expensive, so the intervals between the checks of a timeline double.
     pub(super) fn take_reports(&mut self, history: &mut History) {
-        for Report { chain, timeline, age } in self.reports.take() {
-            let (until, count) = self.complete.entry((chain.clone(), timeline)).or_default();
-            (*until, *count) = (history.now.saturating_sub(age + STEP).max(*until), *count + 1);
-            if count.is_power_of_two() {
-                let until = *until;
-                self.check(&chain, timeline, until, history);
+        for report in self.reports.take() {
+            let key = (report.chain.clone(), report.timeline);
+            let claim = self.claims.entry(key.clone()).or_default();
+            let until = history.now.saturating_sub(report.age + STEP);
+            for write in history.writes().iter().filter(|write| write.acknowledged <= until) {
+                if !claim.writes.contains(&write.id) && report.covers(write) {
+                    claim.writes.extend(&write.journal);
+                }
+            }
+            claim.until = claim.until.max(until);
+            claim.reports += 1;
+
+            if claim.reports.is_power_of_two() {
+                self.check(&key, history);
             }
         }
     }
 
     /// Checks the last report on each chain, and runs `quorate restore --verify`.
     pub(super) fn check_all(&self, history: &mut History) {
-        for ((chain, timeline), (until, _)) in &self.complete {
-            self.check(chain, *timeline, *until, history);
-            let verified = self.archive(chain).and_then(point_in_time::verify);
-            for fault in verified.map_or_else(|error| vec![error.to_string()], |verified| verified.faults) {
+        for key @ (chain, _) in self.claims.keys() {
+            self.check(key, history);
+
+            let faults = match self.archive(chain).and_then(point_in_time::verify) {
+                Ok(Verified { gaps, faults, .. }) => {
+                    gaps.into_iter().filter(|gap| gap.is_fork).map(|gap| gap.why).chain(faults).collect()
+                }
+                Err(error) => vec![error.to_string()],
+            };
+            for fault in faults {
                 history.report(Promise::Restorable, &format!("chain {chain} fails verification: {fault}"));
             }
         }
     }
 
-    fn check(&self, chain: &str, timeline: TimelineId, until: Duration, history: &mut History) {
-        let lacking = |state: Keyspace| {
-            let mut restored = BTreeSet::new();
-            state.for_each_key(0, &mut |key| {
-                restored.extend(key.strip_prefix(KEY_PREFIX.as_bytes()).and_then(parse_id))
-            });
-            let due = history
-                .writes()
-                .iter()
-                .filter(|write| write.timeline == timeline && write.acknowledged <= until);
-            let last = due.clone().next_back()?;
-            let id = due.map(|write| &write.id).chain(&last.journal).find(|id| !restored.contains(id))?;
-            Some(format!("lacks write {id:04x}"))
+    fn check(&self, key @ (chain, timeline): &(String, TimelineId), history: &mut History) {
+        let Claim { until, writes, .. } = &self.claims[key];
+        let fault = match self.load(chain) {
+            Ok(state) => find_fault(&writes_in(&state), writes, history),
+            Err(error) => Some(format!("fails: {error}")),
         };
-        if let Some(why) = self.load(chain).map_or_else(|error| Some(format!("fails: {error}")), lacking) {
+        if let Some(why) = fault {
             history.report(
                 Promise::Restorable,
                 &format!("chain {chain} of {timeline} is restorable up to {until:?}, but a restore {why}"),
             );
         }
     }
+}
+
+/// Why a state with the writes `restored` is not a valid result of a restore.
+fn find_fault(
+    restored: &BTreeSet<WriteId>,
+    claimed: &BTreeSet<WriteId>,
+    history: &History,
+) -> Option<String> {
+    let acknowledged = || history.writes().iter().filter(|write| restored.contains(&write.id));
+    if let Some(last) = acknowledged().max_by_key(|write| write.journal.len()) {
+        if let Some(other) = acknowledged().find(|write| !last.journal.starts_with(&write.journal)) {
+            return Some(format!("joins the histories of {other} and {last}"));
+        }
+        if let Some(id) = last.journal.iter().find(|id| !restored.contains(id)) {
+            return Some(format!("has {last} without the earlier write {id:04x}"));
+        }
+    }
+    claimed.difference(restored).next().map(|id| format!("lacks write {id:04x}"))
 }

@@ -16,7 +16,7 @@ use super::volumes::VolumeCopy;
 use super::{MS, Operator, SECOND};
 
 /// A wall clock is wrong by less than this.
-const CLOCK_ERROR_MS_MAX: i64 = 150;
+pub(super) const CLOCK_ERROR_MS_MAX: i64 = 150;
 
 pub(super) struct Host {
     pub(super) sim: SimHost,

@@ -1,0 +1,83 @@
+//! The shipper after restarts, and after a revert of all volumes that nobody tells it of.
+
+use quorate_inject::{Bug, inject};
+use quorate_sim::checkers::Promise;
+
+use super::super::super::DATA;
+use super::super::{Operator, SECOND};
+
+fn cluster(nodes: usize, logs: &'static str) -> Operator {
+    let mut operator = (0..).map(Operator::new).find(|it| it.arbiter.is_none()).expect("some seed fits");
+    operator.config.extend([("shards", logs), ("shard-logs", "separate")]);
+    operator.create_cluster(nodes, 0);
+    operator
+}
+
+/// Runs until this many more writes are acknowledged and reported as restorable.
+fn write_and_ship(operator: &mut Operator, count: usize) {
+    let wanted = operator.history.writes().len() + count;
+    let is_shipped = |it: &Operator| {
+        let last = it.history.writes().get(wanted - 1);
+        last.is_some_and(|last| it.backups.have_reached(last.timeline, last.acknowledged))
+    };
+    assert!(operator.run_until(60 * SECOND, is_shipped), "{}", operator.describe());
+}
+
+/// Reverts all volumes. With `ships_late`, the new log is longer than the abandoned one before a shipper sees it.
+fn revert(nodes: usize, logs: &'static str, ships_late: bool) -> Operator {
+    let mut operator = cluster(nodes, logs);
+    (0..nodes).for_each(|n| operator.stop(n));
+    let images = Vec::from_iter((0..nodes).map(|n| operator.disk(n).image(DATA)));
+    (0..nodes).for_each(|n| operator.start(n));
+    write_and_ship(&mut operator, 8);
+
+    (0..nodes).for_each(|n| operator.kill(n));
+    for (n, image) in images.iter().enumerate() {
+        operator.disk(n).restore(DATA, image).expect("the node is down");
+        operator.start(n);
+    }
+    if ships_late {
+        operator.hosts.iter_mut().for_each(|host| host.ships_backups = true);
+        operator.run_for(20 * SECOND);
+        operator.hosts.iter_mut().for_each(|host| host.ships_backups = false);
+    }
+
+    write_and_ship(&mut operator, 8);
+    operator.backups.check_all(&mut operator.history);
+    operator
+}
+
+#[test]
+fn both_histories_are_restorable_after_a_revert_of_all_volumes() {
+    for (nodes, logs, ships_late) in [(1, "1", false), (1, "1", true), (1, "2", true), (3, "2", false)] {
+        let operator = revert(nodes, logs, ships_late);
+        assert!(!operator.history.has_violated(Promise::Restorable), "{:?}", operator.history.violations);
+        assert_eq!(operator.backups.chains().len(), 2);
+    }
+}
+
+#[test]
+fn a_shipper_that_trusts_the_index_is_caught() {
+    let _injected = inject(Some(Bug::BackupTrustsIndex));
+    for ships_late in [false, true] {
+        assert!(revert(1, "1", ships_late).history.has_violated(Promise::Restorable));
+    }
+}
+
+#[test]
+fn restarts_and_failovers_need_no_base_backup() {
+    let mut operator = cluster(3, "2");
+    let bases = |it: &Operator| it.backups.location.names().iter().filter(|name| name.is_backup()).count();
+    let before = bases(&operator);
+    for n in 0..3 {
+        operator.call(n, "SAVE");
+        operator.kill(n);
+        write_and_ship(&mut operator, 2);
+        operator.start(n);
+        operator.heal();
+    }
+
+    operator.backups.check_all(&mut operator.history);
+    assert_eq!(operator.history.violations, []);
+    assert_eq!(bases(&operator), before);
+}
