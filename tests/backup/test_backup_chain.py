@@ -17,7 +17,12 @@ KEYS_PER_STEP = 16
 
 
 def files(place, part):
-    return sorted(path for path in place.glob("2*-*") if part in path.name)
+    """By time, and within a second by last entry."""
+
+    def order(path):
+        return re.match(r"[\d-]+", path.name)[0], int(re.search(r"(\d+)-\d+\.[a-z.]+$", path.name)[1])
+
+    return sorted((path for path in place.glob("2*-*") if part in path.name), key=order)
 
 
 def saving(cluster, place, count=1):

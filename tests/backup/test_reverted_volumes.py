@@ -228,13 +228,20 @@ def test_a_restore_does_not_join_the_files_of_two_histories(make_cluster, tmp_pa
     mixed = place.rename(tmp_path / "mixed")
     earlier.rename(place)
     overtake(node, place, 30)
-    shutil.copytree(place, mixed, dirs_exist_ok=True)
+    abandoned = files(mixed, ".log")[-1]
+    for path in files(place, ".log"):
+        shutil.copy(path, mixed)
     code, text = run("restore", mixed)
     assert code and "another history" in text, text
     code, text = run("restore", mixed, "--verify")
     assert code and "whole" not in text and "another history" in text, text
     code, text = run("restore", mixed, environment={"QUORATE_INJECT_BUG": "RestoreJoinsHistories"})
     assert code == 0 or "BREAKS ITS PROMISES" not in text, text
+
+    # A running shipper leaves a chain in which a file of another history appears.
+    old = chain(node)
+    shutil.copy(abandoned, place)
+    eventually(lambda: chain(node) != old, "the next check finds the file", timeout=90)
 
     # Without identities, the entries that both files have show it.
     remove_identities(mixed)
