@@ -97,6 +97,11 @@ pub struct Behaviour {
     /// Active-active regions follow the merge rule of each command, list the removals that lose, exchange ONCE results, messages and
     /// captures, and install a rebuild in slices. A fork ends the membership.
     pub follows_merge_rules: bool,
+    /// A JSON write in an active-active region is conditional if its evaluation has passed a filter or an array position. When off, that
+    /// is guessed from the text of its path.
+    pub evaluates_conditions: bool,
+    /// A changeset delimits each transaction and names the keys that it has read, for the replay of void writes.
+    pub notes_reads: bool,
     /// Jobs have UIDs, task names, their own limits and traces. Claims can be repeated and started, results stay for dependents, and
     /// transactions can roll back.
     pub identifies_jobs: bool,
@@ -153,6 +158,8 @@ impl Behaviour {
             measures_contents: eight,
             classifies_all_jobs: eight,
             follows_merge_rules: eight,
+            evaluates_conditions: level >= 9,
+            notes_reads: level >= 9,
             identifies_jobs: eight,
             has_module_types: eight,
             has_search: eight,

@@ -133,6 +133,8 @@ bugs! {
     JsonEffectIsWholeValue,
     /// A JSON write does not list the concurrent writes that it replaces below its path (R170).
     NestedJsonWriteUnlisted,
+    /// Whether a JSON write is conditional is guessed from the text of its path (R207).
+    JsonConditionGuessed,
     /// An item that a Bloom filter already seems to have is not sent to other regions, nor to the lost-writes file (R165).
     KnownBloomItemNotSent,
     /// A snapshot is written although conflicts that have left the list are in no file (R207).

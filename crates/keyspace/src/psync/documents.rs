@@ -3,7 +3,7 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_data::types::json::{Change, Document, PathChange, path_text};
+use quorate_data::types::json::{Change, Document, PathChange, Selection, path_text};
 use quorate_data::value::Value;
 
 use crate::command::JsonWrite;
@@ -49,7 +49,7 @@ impl<'a> JsonLine<'a> {
         }
     }
 
-    /// False if it certainly depends on no position in an array.
+    /// A guess from the text, which misses a union that starts with a name. Cluster version 8 depends on it.
     pub(crate) fn may_use_positions(self) -> bool {
         let is_selector = |pair: &[u8]| pair == b".." || pair[0] == b'[' && !b"'\"".contains(&pair[1]);
         matches!(self.write, JsonWrite::Insert | JsonWrite::Pop | JsonWrite::Trim)
@@ -57,6 +57,11 @@ impl<'a> JsonLine<'a> {
     }
 
     pub(crate) fn changes(self, old: Option<&Value>) -> Option<Vec<PathChange>> {
+        Some(self.evaluate(old)?.0)
+    }
+
+    /// Its changes, and how it has found their places.
+    pub(crate) fn evaluate(self, old: Option<&Value>) -> Option<(Vec<PathChange>, Selection)> {
         path_changes(self.write, self.args, self.args[1], old.and_then(|old| old.as_json().ok()))
     }
 

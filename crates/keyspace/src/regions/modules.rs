@@ -1,7 +1,7 @@
 //! Derives the effects of the commands on JSON documents and filters.
 
 use quorate_data::types::bloom::Bloom;
-use quorate_data::types::json::{Change, PathChange, path_text};
+use quorate_data::types::json::{Change, PathChange, Selection, path_text};
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
@@ -29,6 +29,17 @@ pub(super) fn event_of(effect: &Effect) -> Option<(NotifyFlags, &'static str)> {
     }
 }
 
+/// Turns increments and appends into their results. Two of them would combine, although the filter may have admitted only one.
+fn replace_additions(changes: &mut [PathChange], new: &Value) {
+    for PathChange { names, change } in changes {
+        if matches!(change, Change::Increment(_) | Change::AppendText(_) | Change::Append(_))
+            && let Some(result) = new.as_json().ok().and_then(|document| document.get(&slices(names)))
+        {
+            *change = Change::Set(result);
+        }
+    }
+}
+
 /// Each method returns false if it cannot describe the change.
 impl KeyEffects<'_> {
     pub(super) fn command(&mut self, args: &[&[u8]], checks: &[Vec<u8>]) -> bool {
@@ -52,15 +63,25 @@ impl KeyEffects<'_> {
         old: Option<&Value>,
         new: &Value,
         is_shared: bool,
+        evaluates_conditions: bool,
     ) -> bool {
         if is_injected(Bug::JsonEffectIsWholeValue) {
             return false;
         }
-        let by_position = line.may_use_positions();
-        let Some(changes) = (is_shared || !by_position).then(|| line.changes(old)).flatten() else {
+        let guess = Selection { by_position: line.may_use_positions(), by_filter: false };
+        let Some((mut changes, evaluated)) =
+            (is_shared || !guess.by_position).then(|| line.evaluate(old)).flatten()
+        else {
             self.is_conditional |= is_shared;
             return !is_shared && self.json_command(line, old, new);
         };
+        let is_guessed = !evaluates_conditions || is_injected(Bug::JsonConditionGuessed);
+        let Selection { by_position, by_filter } = if is_guessed { guess } else { evaluated };
+        if by_filter {
+            self.is_conditional = true;
+            replace_additions(&mut changes, new);
+        }
+
         let may_overlap = by_position || line.write == JsonWrite::SetMany;
         let (is_conditional, mut current) = (self.is_conditional, old.filter(|_| may_overlap).cloned());
         let is_nx = line.write == JsonWrite::Set

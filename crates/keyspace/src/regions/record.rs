@@ -42,6 +42,7 @@ impl WriteCtx<'_> {
         };
         element.has_result |= cause.is_conditional || command.keys.iter().any(returns_value);
         regions.recorder.ignores_old_values = cause.translation.follows_from_arguments();
+        cause.evaluates_conditions = self.keyspace.level().evaluates_conditions;
         let result = call(self);
         if result.is_ok() {
             self.keyspace.touch_unchanged(&cause);

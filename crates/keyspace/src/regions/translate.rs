@@ -123,6 +123,8 @@ pub(super) struct Cause<'a> {
     pub(super) is_conditional: bool,
     /// It moves members from its first key to its second one. From cluster version 8 on.
     pub(super) is_move: bool,
+    /// The flag of the cluster version that has this name.
+    pub(super) evaluates_conditions: bool,
     follows_merge_rules: bool,
     pub(super) db: usize,
     pub(super) args: &'a [&'a [u8]],
@@ -165,6 +167,7 @@ impl<'a> Cause<'a> {
             translation,
             is_conditional,
             is_move: false,
+            evaluates_conditions: false,
             follows_merge_rules: has_read.is_some(),
             db,
             args,
@@ -320,9 +323,13 @@ impl<'a> Cause<'a> {
                 self.list(out, key.key.as_bytes(), old.unwrap_or(&empty), new.unwrap_or(&empty), is_shared)
             }
             (Region::Counter, old, Some(new)) => out.counter(args, old, new),
-            (Region::Json(write), old, Some(new)) => {
-                out.json(self.json.of(write, args, key.key.as_bytes()), old, new, is_shared)
-            }
+            (Region::Json(write), old, Some(new)) => out.json(
+                self.json.of(write, args, key.key.as_bytes()),
+                old,
+                new,
+                is_shared,
+                self.evaluates_conditions,
+            ),
             (Region::BloomReserve | Region::BloomAdd | Region::BloomInsert, _, Some(Value::Bloom(new))) => {
                 out.bloom(self.translation, args, new)
             }

@@ -1,5 +1,6 @@
 //! JSON documents and filters in active-active regions.
 
+use quorate_inject::{Bug, inject};
 use quorate_keyspace::psync::Merge;
 use quorate_keyspace::regions::LostValue;
 use quorate_keyspace::{Interest, Keyspace, KeyspaceEvent, Random};
@@ -203,6 +204,34 @@ fn a_redis_replica_gets_the_changes_of_other_regions() {
         }
     }
     assert!(whole < 12, "{whole} whole values");
+}
+
+#[test]
+fn a_json_write_is_conditional_if_it_has_passed_a_filter_or_a_position() {
+    for (write, is_conditional) in [
+        ("JSON.SET k $.o[?(@.q==1)].q 0", true),
+        ("JSON.MSET k $.o[?(@.q==1)].q 0", true),
+        (r#"JSON.MERGE k $.o[?(@.q==1)] {"q":0}"#, true),
+        ("JSON.DEL k $.o[?(@.q==1)]", true),
+        ("JSON.NUMINCRBY k $.o[?(@.q>0)].q -1", true),
+        (r#"JSON.STRAPPEND k $[?(@=="x")] "y""#, true),
+        (r#"JSON.NUMINCRBY k $.a["total",0] 1"#, true),
+        ("JSON.SET k $['*'] [1]", false),
+    ] {
+        for bug in [None, Some(Bug::JsonConditionGuessed)] {
+            let _bug = inject(bug);
+            let mut group = Group::new(2);
+            group.run(EAST, CREATE);
+            group.settle();
+            for region in [EAST, WEST] {
+                assert!(!group.run(region, write).starts_with('-'), "{write}");
+            }
+            group.merged("DBSIZE");
+
+            let listed = group.regions[WEST].leader.keyspace.conflicts(None, 9, |_| true).unwrap();
+            assert_eq!(listed.len() == usize::from(is_conditional), bug.is_none(), "{write}");
+        }
+    }
 }
 
 #[test]

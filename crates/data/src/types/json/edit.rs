@@ -79,17 +79,27 @@ pub enum Written {
     Popped(Option<Document>),
 }
 
+/// What has decided where writes took effect, beside the names of members.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Selection {
+    /// A match has passed a filter.
+    pub by_filter: bool,
+    /// A match lies within an array, or the write names an index.
+    pub by_position: bool,
+}
+
 /// The value of a key while a command changes it.
 pub struct Editor {
     document: Option<Document>,
     is_changed: bool,
     log: Option<ChangeLog>,
+    selection: Selection,
 }
 
 impl Editor {
     /// Starts from the value of a key, or from a missing key.
     pub fn new(document: Option<&Document>) -> Self {
-        Self { document: document.cloned(), is_changed: false, log: None }
+        Self { document: document.cloned(), is_changed: false, log: None, selection: Selection::default() }
     }
 
     /// Like [`Self::new`], for [`Self::into_changes`].
@@ -100,6 +110,11 @@ impl Editor {
     /// Whether anything was written, even an equal value.
     pub fn is_changed(&self) -> bool {
         self.is_changed
+    }
+
+    /// How the writes of a recording editor have found their matches.
+    pub fn selection(&self) -> Selection {
+        self.selection
     }
 
     /// The new value of the key.
@@ -129,6 +144,9 @@ impl Editor {
             }
             _ if self.document.is_none() => return Err(NO_SUCH_KEY),
             _ => {}
+        }
+        if self.log.is_some() && !locations.is_empty() {
+            self.selection.by_filter |= path.has_filter();
         }
         let mut order: SmallVec<[usize; 1]> = (0..locations.len()).collect();
         order.sort_by_key(|at| &locations[*at]);
@@ -183,6 +201,9 @@ impl Editor {
         let was_changed = std::mem::take(&mut self.is_changed);
         let written = self.run(location, write, steps)?;
         self.log = if self.is_changed {
+            let names_index = matches!(write, Write::Insert(Some(_), _) | Write::Pop(_) | Write::Trim(..));
+            self.selection.by_position |= names_index || names.len() < location.len();
+
             let change = Change::of(write).filter(|_| names.len() == location.len());
             let change =
                 change.unwrap_or_else(|| Change::Set(self.at(&location[..names.len()]).to_document()));

@@ -30,7 +30,7 @@ mod text;
 
 pub use changes::{Change, PathChange};
 pub use document::Document;
-pub use edit::{Condition, Editor, NO_SUCH_KEY, Write, Written};
+pub use edit::{Condition, Editor, NO_SUCH_KEY, Selection, Write, Written};
 pub use node::{Equality, Kind, Node};
 pub use number::Number;
 pub use path::{Path, Steps, is_simple_path, path_text};

@@ -77,6 +77,12 @@ impl<'a> Path<'a> {
         self.segments.is_empty()
     }
 
+    /// Whether its matches have passed a filter.
+    pub(super) fn has_filter(&self) -> bool {
+        let mut selectors = self.segments.iter().flat_map(|segment| &segment.selectors);
+        selectors.any(|selector| matches!(selector, Selector::Filter(_)))
+    }
+
     /// The last selector, if the path consists of single names and indexes.
     pub(super) fn last_if_static(&self) -> Option<&Selector<'a>> {
         let is_static = |segment: &Segment<'_>| {

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 
 use quorate_data::error::CommandError;
-use quorate_data::types::json::{Condition, Document, Editor, Kind, Path, PathChange, Steps, Write, Written};
+use quorate_data::types::json::{
+    Condition, Document, Editor, Kind, Path, PathChange, Selection, Steps, Write, Written,
+};
 
 use super::{LEGACY_ROOT, NO_SUCH_PATH, Outcome, integer, put_number, refuse_unsupported};
 use crate::command::JsonWrite;
@@ -143,14 +145,15 @@ pub(crate) fn path_changes(
     args: &[&[u8]],
     key: &[u8],
     old: Option<&Document>,
-) -> Option<Vec<PathChange>> {
+) -> Option<(Vec<PathChange>, Selection)> {
     let (mut editor, steps) = (Editor::recording(old), &mut Steps::unlimited());
     let width = if command == JsonWrite::SetMany { 3 } else { args.len() };
     for part in args[1..].chunks(width).filter(|part| part[0] == key) {
         let (path, write) = parse(command, &part[1..], steps).ok()?;
         editor.write(&path, &write, steps).ok()?;
     }
-    editor.into_changes()
+    let selection = editor.selection();
+    Some((editor.into_changes()?, selection))
 }
 
 /// A legacy path gets the result of the last match to which the write applies.
