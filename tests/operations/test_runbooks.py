@@ -365,7 +365,7 @@ def region_failure(page):
     # The socket buffers of the stopped nodes fill up, so they never get the last write.
     with west[0].connect(timeout=60) as connection:
         connection.pipeline([*[("SET", "large", "v" * (1 << 20))] * 20, ("SET", "greeting", "lost"), ("GET", "greeting")])
-    # The page replays the file of node 4, which need not have been in the majority that stored the last write.
+    # The page shows the warning of node 4, which need not have been in the majority that stored the last write.
     eventually(
         lambda: len({node["matched"] for node in map(as_map, west[0].call("QUORATE", "NODE", "LIST")) if node["id"] > 3}) == 1,
         "all nodes of west have stored the last write",

@@ -186,7 +186,57 @@ def test_a_conflict_within_a_transaction_is_reported(make_cluster):
     take_over(east, west, "east")
     west.call("SET", "state", "cancelled")
     code, text = run("replay", *east.folder.glob("lost-writes-*"), "--addr", f"127.0.0.1:{west.port}")
-    assert code == 1 and "CONFLICT a lost write was skipped, because this key has changed: state" in text, text
+    assert code == 1 and "CONFLICT key state in database 0 has changed" in text, text
+    assert west.call("MGET", "state", "balance") == [b"cancelled", b"100"]
+
+
+def run_application(node, amount):
+    """Idioms that read, decide and write."""
+    with node.connect() as connection:
+        connection.call("WATCH", "watched")
+        connection.pipeline([("MULTI",), ("SET", "watched", int(connection.call("GET", "watched")) + amount), ("EXEC",)])
+    node.call("EVAL", "return redis.call('SET', KEYS[1], redis.call('GET', KEYS[1]) + ARGV[1])", 1, "scripted", amount)
+    node.call("EVAL", "if redis.call('GET', KEYS[1]) + 0 > 0 then return redis.call('DECR', KEYS[1]) end", 1, "stock")
+    transaction(node, ("LRANGE", "batch", 0, -1), ("DEL", "batch"))
+    node.call("HSET", f"order:{node.call('INCR', 'orders')}", "amount", amount)
+
+
+def test_a_replay_keeps_newer_writes_users_and_settings(make_cluster):
+    (east,), (west,) = start_regions(make_cluster(), 1)
+    east.call("ACL", "SETUSER", "app", "on", ">one")
+    east.call("RPUSH", "batch", "first")
+    confirmed(east, "MSET", "watched", 100, "scripted", 100, "stock", 1, "untouched", 0, "restored", 0)
+    west.kill()
+    for key in ("untouched", "restored"):
+        east.call("SET", key, 1)
+    run_application(east, 1)
+    east.call("ACL", "SETUSER", "app", "on", ">two", "~*", "+@all")
+    east.call("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
+    take_over(east, west, "east")
+
+    west.call("ACL", "DELUSER", "app")
+    west.call("CONFIG", "SET", "maxmemory-policy", "volatile-ttl")
+    run_application(west, 1000)
+    west.call("RPUSH", "batch", "newer")
+    west.call("SET", "restored", 0)
+    # The versions of keys outlast a snapshot.
+    west.call("SAVE")
+    west.kill()
+    west.restart()
+
+    command = ("replay", east.folder, "--addr", f"127.0.0.1:{west.port}")
+    code, text = run(*command)
+    assert code == 1 and "withheld writes: 8" in text and 'lost:    string "101"\n    cluster: string "1100"' in text, text
+    assert west.call("MGET", "watched", "scripted", "stock", "untouched", "restored") == [b"1100", b"1100", b"0", b"1", b"0"]
+    assert west.call("LRANGE", "batch", 0, -1) == [b"newer"] and west.call("HGET", "order:1", "amount") == b"1000"
+
+    code, text = run(*command, "--overwrite-all")
+    assert code == 1 and text.count("never overwrites") == 2 and west.call("MGET", "watched", "orders") == [b"101", b"2"], text
+    assert west.call("ACL", "USERS") == [b"default"] and west.call("CONFIG", "GET", "maxmemory-policy")[1] == b"volatile-ttl"
+
+    west.call("ACL", "SETUSER", "monitor", "on", "nopass", "+quorate")
+    with west.connect() as connection:
+        assert "NOPERM" in str(connection.pipeline([("AUTH", "monitor", ""), ("QUORATE", "DIGEST", "DEFINITION", "user default")])[1])
 
 
 def test_a_rollback_in_place_keeps_the_later_writes(make_cluster):

@@ -86,7 +86,7 @@ def test_failures_name_their_writes(node, tmp_path):
 def test_the_progress_outlasts_flushes_and_swaps(node, tmp_path):
     filler = [("INCR", "n")] * 300
     file = file_of(tmp_path, [*filler, ("FLUSHALL",), *filler, ("SWAPDB", 0, 1), *filler])
-    assert [replay(node, file)[0] for _ in range(2)] == [0, 0]
+    assert [replay(node, file, *options)[0] for options in ([], ["--overwrite", "301"], ["--overwrite-all"], [])] == [1, 1, 0, 0]
     with node.connect() as connection:
         assert connection.pipeline([("GET", "n"), ("SELECT", 1), ("KEYS", "*")]) == [b"300", "OK", [b"n"]]
 
@@ -115,7 +115,7 @@ def test_a_lost_revocation_stops_the_replay_and_keeps_its_progress(node, tmp_pat
     node.call("ACL", "SETUSER", "admin", "on", ">secret", "~*", "+@all")
     writes = [("INCR", "app:n")] * 300
     file = file_of(tmp_path, [*writes, ("ACL", "SETUSER", "default", "resetkeys", "~app:*"), *writes])
-    assert "NOPERM" in replay(node, file)[1]
+    assert "NOPERM" in replay(node, file, "--overwrite-all")[1]
     assert "the replay is complete" in replay(node, file, "--user", "admin", "--password", "secret")[1]
     assert node.call("GET", "app:n") == b"600"
 
@@ -159,7 +159,7 @@ def test_mistakes_change_nothing(node, tmp_path):
         (tmp_path / "changed").write_bytes(contents)
         code, text = replay(node, tmp_path / "changed")
         assert code == 1 and cause in text, text
-    assert "not a regular file" in replay(node, tmp_path)[1]
+    assert "no lost-writes file" in replay(node, node.folder)[1]
     node.call("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all", "-acl")
     code, text = replay(node, file, "--user", "app", "--password", "secret")
     assert code == 1 and "needs a user with all permissions" in text, text
@@ -171,3 +171,39 @@ def test_mistakes_change_nothing(node, tmp_path):
     assert code == 1 and "shows the replay of another file" in text and node.call("GET", "n") == b"2", text
     node.call("DEL", PROGRESS)
     assert replay(node, other)[0] == 0 and node.call("GET", "n") == b"3"
+
+
+def test_a_file_without_annotations_overwrites_only_on_request(node, tmp_path):
+    node.call("MSET", "a", "newer", "b", "newer", "n", 5)
+    own = [("SET", "own", n) for n in range(600)]
+    file = file_of(tmp_path, [("SET", "a", 1), ("INCR", "a"), ("DEL", "b"), ("ACL", "SETUSER", "gone", "on"), ("INCR", "n"), *own])
+    for _ in range(2):
+        code, text = replay(node, file)
+        assert code == 1 and "complete: 4 of 605" in text and "it depends on write 1" in text and 'cluster: string "newer"' in text, text
+        assert node.call("MGET", "a", "b", "n", "own") == [b"newer", b"newer", b"6", b"599"]
+    assert [replay(node, file, "--overwrite", "1", "--skip", "3,4")[0] for _ in range(2)] == [0, 0]
+    assert node.call("MGET", "a", "b", "n") == [b"2", b"newer", b"6"] and node.call("ACL", "USERS") == [b"default"]
+    assert node.call("KEYS", "*quorate*") == [PROGRESS.encode()]
+
+
+@pytest.mark.parametrize("logs", ["shared", "separate"])
+def test_a_resumed_replay_tells_its_own_writes_from_those_of_clients(make_cluster, tmp_path, logs):
+    (node,) = make_cluster(["shards=2", f"shard-logs={logs}"]).start(1).nodes
+    keys = [f"k{n}" for n in range(8)]
+    writes = [("HSET", key, "f", n) for n in range(40) for key in keys]
+    file = file_of(tmp_path, [("SELECT", 1), *writes, ("NOSUCH",)])
+    assert "--skip 321" in replay(node, file)[1]
+    with node.connect() as connection:
+        connection.pipeline([("SELECT", 1), ("HSET", "k0", "f", "newer"), ("DEL", "k1")])
+        assert "complete: 16 of 321" in replay(node, file, "--skip", "321")[1]
+        assert connection.pipeline([("HGET", key, "f") for key in keys]) == [b"newer", None, *[b"39"] * 6]
+
+
+def test_the_most_complete_file_is_replayed(node, tmp_path):
+    for name, count in (("1", 2), ("2", 3), ("3-incomplete", 4)):
+        file_of(tmp_path, [("INCR", "n")] * count, f"lost-writes-{name}.resp")
+    code, text = replay(node, tmp_path, file_of(tmp_path, [("INCR", "other")], "other.resp"))
+    assert code == 1 and "different forks" in text and node.call("DBSIZE") == 0, text
+    code, text = replay(node, tmp_path)
+    assert "lost-writes-2.resp: 3 writes, the most complete file" in text and "may have further writes" in text, text
+    assert code == 0 and node.call("GET", "n") == b"3"

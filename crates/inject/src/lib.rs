@@ -620,8 +620,14 @@ ProxyRepeatsWrites,
     LostWritesOmitConditions,
     /// A new timeline forgets the first ONCE requests after its fork, so the replay of lost writes repeats them (R196).
     ForkForgetsRetries,
-    /// Earlier lost writes overwrite a request that the replay skips because it was retried (R196).
-    LostWritesOverwriteRetry,
+    /// The replay applies a lost write although a key that it has only read has changed since the fork (R196).
+    ReplayIgnoresReads,
+    /// The replay takes a key that was written since the fork for unchanged, because it has its old value (R196).
+    ReplayComparesOnlyValues,
+    /// The replay applies a lost write that depends on a withheld one (R196).
+    ReplayIgnoresWithheldWrites,
+    /// The replay overwrites a write that arrives between its check and its transaction (R196).
+    ReplayDoesNotWatch,
     /// A damaged entry that is retained for the standby region is never repaired (R198).
     BacklogBlocksRepair,
     /// A node without a quorum keeps its clients, and keeps naming the last leader that it knew (R199).

@@ -1,5 +1,8 @@
 //! The commands of a lost-writes file repeat the effects of the lost entries, at a later time and after other writes (R196).
 
+mod programs;
+pub(crate) mod replayer;
+
 use quorate_inject::{Bug, inject};
 use quorate_keyspace::batch::{BatchBuilder, Header, SEMANTICS};
 use quorate_keyspace::command::resolve;
@@ -10,6 +13,7 @@ use quorate_resp::{Decoder, Limits};
 use crate::families::lines::{Line, Lines};
 use crate::redis_replica::{apply, contents, text};
 use crate::replica::{Replica, START_MS, TERM};
+use replayer::{Target, Write, decode_file, replay_file};
 
 /// The time between the last lost write and the replay.
 const OUTAGE_MS: u64 = 60_000;
@@ -34,9 +38,30 @@ struct Fork {
     now_ms: u64,
 }
 
+impl Target for Fork {
+    fn keyspace(&self) -> &Keyspace {
+        &self.target
+    }
+
+    fn execute(&mut self, db: usize, line: &[&[u8]]) -> String {
+        apply(&mut self.target, self.now_ms, db, line)
+    }
+}
+
 impl Fork {
+    /// After the `runs` of [`replay_file`].
+    fn new(shared: &[Line], lost: &[Line], newer: &[Line], runs: &[bool]) -> Self {
+        let (mut fork, writes) = Self::before_replay(shared, lost, newer);
+        for error in replay_file(&writes, &mut fork, runs) {
+            let is_conflict = error.starts_with("-CONFLICT") || error.contains("index out of range");
+            assert!(is_conflict && !newer.is_empty(), "{error}\nof {}", text(lost));
+            fork.has_conflict = true;
+        }
+        fork
+    }
+
     /// Each lost command takes 10 ms. `$` stands for the last token in a reply, and `@` for the first.
-    fn new(shared: &[Line], lost_lines: &[Line], newer: &[Line]) -> Self {
+    fn before_replay(shared: &[Line], lost_lines: &[Line], newer: &[Line]) -> (Self, Vec<Write>) {
         let mut tokens: Vec<Vec<u8>> = Vec::new();
         let mut run = |keyspace: &mut Keyspace, time_ms: u64, line: &Line| {
             let is_json = line.iter().any(|word| word.to_ascii_lowercase().starts_with(b"json."));
@@ -79,30 +104,26 @@ impl Fork {
             target.apply_blank(target.index() + 1, FORK_TERMS);
         }
         newer.iter().for_each(|line| drop(run(&mut target, now_ms, line)));
-        let (mut file, mut has_conflict) = (Vec::new(), false);
-        for (db, bytes) in writes.into_iter().chain(recorder.finish()).flatten() {
-            let mut decoder = Decoder::new(Limits::default());
-            decoder.feed(&bytes);
-            let line = Line::from_iter(decoder.next().unwrap().unwrap().iter().map(<[u8]>::to_vec));
-            // A session executes CONFIG.
-            let reply =
-                if line[0] == b"CONFIG" { String::new() } else { apply(&mut target, now_ms, db, &line) };
-            file.push(line);
-            let is_conflict =
-                (reply.starts_with("-CONFLICT") || reply.contains("index out of range")) && !newer.is_empty();
-            has_conflict |= is_conflict;
-            assert!(
-                !reply.starts_with('-') || is_conflict,
-                "{reply}: {}\nof {}",
-                text(&file),
-                text(lost_lines)
-            );
-        }
-        Self { lost, target, file, has_conflict, now_ms }
+        apply(&mut target, now_ms, 0, &["PING"]);
+
+        let writes = decode_file(writes.into_iter().chain(recorder.finish()));
+        let file = writes.iter().flat_map(|write| &write.lines).map(|(_, line)| line.clone()).collect();
+        (Self { lost, target, file, has_conflict: false, now_ms }, writes)
     }
 
+    /// After a default replay.
     fn of(shared: &str, lost: &str, newer: &str) -> Self {
-        Self::new(&parse(shared), &parse(lost), &parse(newer))
+        Self::new(&parse(shared), &parse(lost), &parse(newer), &[false])
+    }
+
+    /// After one replay with `--overwrite-all`, which a flush or a swap needs.
+    fn forced(shared: &str, lost: &str, newer: &str) -> Self {
+        Self::new(&parse(shared), &parse(lost), &parse(newer), &[true])
+    }
+
+    /// After a default replay, and a second one with `--overwrite-all`.
+    fn overwritten(shared: &str, lost: &str, newer: &str) -> Self {
+        Self::new(&parse(shared), &parse(lost), &parse(newer), &[false, true])
     }
 
     /// The keys in which the timelines differ.
@@ -141,7 +162,7 @@ fn random_commands_of_every_family_are_repeated() {
             false => line.clone(),
         }));
         let mut fork =
-            Fork::new(&[parse(if is_numbered { "ONCE" } else { "" }), shared].concat(), &lost, &[]);
+            Fork::new(&[parse(if is_numbered { "ONCE" } else { "" }), shared].concat(), &lost, &[], &[true]);
         assert_eq!(fork.differences(), [""; 0], "seed {seed}: {}\nfile: {}", text(&lost), text(&fork.file));
     }
 }
@@ -165,9 +186,9 @@ fn simple_writes_stay_recognizable() {
 }
 
 #[test]
-fn a_json_write_is_repeated_unless_it_would_overwrite_a_newer_one() {
+fn a_json_write_of_a_changed_document_is_withheld_and_overwrites_only_its_path() {
     let shared = format!(r#"JSON.SET j $ {{"a":[1,2],"n":1,"o":{{}},"long":"{}"}}"#, "x".repeat(9000));
-    for (lost, newer, path, expected, has_conflict) in [
+    for (lost, newer, path, expected, overlaps) in [
         ("JSON.SET j n 2", "JSON.SET j a 3", "$['a','n']", "[3,2]", false),
         (r#"JSON.MERGE j $ {"n":2}"#, "JSON.SET j a 3", "$['a','n']", "[3,2]", false),
         ("JSON.SET j n 2", "JSON.SET j n 2", "n", "2", false),
@@ -187,11 +208,11 @@ fn a_json_write_is_repeated_unless_it_would_overwrite_a_newer_one() {
         ("JSON.SET j $.o.m 1", "JSON.DEL j o", "$.o", "[]", true),
     ] {
         let mut fork = Fork::of(&shared, lost, newer);
-        assert_eq!(
-            (&*fork.read(&format!("JSON.GET j {path}")), fork.has_conflict),
-            (expected, has_conflict),
-            "{lost}"
-        );
+        assert!(fork.has_conflict, "{lost}");
+        if !overlaps {
+            fork = Fork::overwritten(&shared, lost, newer);
+        }
+        assert_eq!(fork.read(&format!("JSON.GET j {path}")), expected, "{lost}");
         assert!(text(&fork.file).len() < 4000, "{lost}");
     }
 }
@@ -268,13 +289,13 @@ fn a_conflicting_module_write_is_skipped_whole() {
             Line::from_iter(["EVAL", source, "0"].map(Vec::from).into_iter().chain(words))
         });
         assert_eq!(
-            Fork::new(&all[..30], &Vec::from_iter(scripts), &[]).differences(),
+            Fork::new(&all[..30], &Vec::from_iter(scripts), &[], &[false]).differences(),
             [""; 0],
             "seed {seed}"
         );
     }
     let transfer = script_of("JSON.SET j a 70; JSON.SET j b 30");
-    for (newer, expected) in [("JSON.SET j a 90", "[90,0]"), ("JSON.SET j $.c 1", "[70,30,1]")] {
+    for (newer, expected) in [("JSON.SET j a 90", "[90,0]"), ("JSON.SET j $.c 1", "[100,0,1]")] {
         assert_eq!(
             Fork::of(r#"JSON.SET j $ {"a":100,"b":0}"#, &transfer, newer).read("JSON.GET j $.*"),
             expected
@@ -304,13 +325,17 @@ fn a_bloom_filter_gets_the_lost_items_that_were_false_positives() {
 
 #[test]
 fn newer_writes_survive() {
+    const REQUEST: &str = "EVAL if_redis.call('SET','id','','NX','EX',900)then_redis.call('INCR','n')end 0";
     for (shared, lost, newer, read, expected) in [
+        ("SET n 0 EX 900", REQUEST, REQUEST, "GET n", "1"),
+        ("SET lock ann EX 900", "EVAL redis.call('DEL','lock') 0", "SET lock bob", "GET lock", "bob"),
+        ("HSET h f 1", "HPEXPIRE h 900 FIELDS 1 f", "HSET h f 2", "HGET h f", "2"),
         ("RPUSH l a", "LPOP l", "LPOP l; RPUSH l b", "LRANGE l 0 -1", "b"),
         ("SADD s a", "SPOP s", "SADD s b", "SMEMBERS s", "b"),
         ("ZADD z 2 a", "ZPOPMIN z", "ZADD z 1 b", "ZRANGE z 0 -1", "b"),
         ("", "HSETEX h FIELDS 1 a 1", "HSET h b 2", "HLEN h", ":2"),
         ("SET k old PX 5", "PING; PING; PING", "SET k new", "GET k", "new"),
-        ("XADD x * a 1", "XADD x MAXLEN 1 * b 2", "XADD x * c 3", "XLEN x", ":2"),
+        ("XADD x * a 1", "XTRIM x MAXLEN 0", "XADD x * c 3", "XLEN x", ":1"),
         ("HSET h a 1; PEXPIRE h 900", "HSET h b 2", "HSET h paid yes", "HGET h paid", "yes"),
         ("HSET h n 1 t 1; HEXPIRE h 900 FIELDS 1 t", "HINCRBY h n 1", "HINCRBY h n 5", "HGET h n", "7"),
         ("", "INCREX n", "INCRBY n 5", "GET n", "6"),
@@ -341,7 +366,7 @@ fn newer_writes_survive() {
         ("CF.ADD f a", "PEXPIRE f 900", "CF.ADD f b", "CF.EXISTS f b", ":1"),
         ("CF.ADD f a", "CF.DEL f a; CF.ADD f b", "CF.ADD f c", "CF.MEXISTS f a b c", ":0 :1 :1"),
         ("SET k 1", "EXPIRE k 0", "SET k 2", "GET k", "2"),
-        ("RPUSH k a", "PEXPIRE k 900; RENAME k l", "RPUSH k b", "LLEN l", ":2"),
+        ("RPUSH k a", "PEXPIRE k 900; RENAME k l", "RPUSH k b", "LLEN k", ":2"),
         ("SET k 1", "EXPIRE k 0 NX", "SET k 2 EX 900", "GET k", "2"),
         ("", "SET k a NX PX 900; EVAL redis.call('PEXPIRE','k',2000) 0", "SET k mine", "TTL k", ":-1"),
         ("RPUSH l a; EXPIRE l 100", "EXPIRE l 900; LPOP l", "RPUSH l b", "TTL l", ":840"),
@@ -366,13 +391,18 @@ fn newer_writes_survive() {
         ),
         ("LOCK k 1000", "RELEASE k $", "LOCK k 1000", "EXISTS k", ":1"),
     ] {
-        assert_eq!(Fork::of(shared, lost, newer).read(read), expected, "{lost}");
+        let mut fork = Fork::of(shared, lost, newer);
+        if fork.has_conflict && fork.read(read) != expected {
+            // The lost write is withheld. On request it is merged with the newer one.
+            assert_eq!(fork.read(read), Fork::of(shared, "", newer).read(read), "{lost}");
+            fork = Fork::overwritten(shared, lost, newer);
+        }
+        assert_eq!(fork.read(read), expected, "{lost}");
     }
 }
 
 #[test]
 fn a_conditional_write_is_repeated_only_while_its_condition_holds() {
-    const REQUEST: &str = "EVAL if_redis.call('SET','id','','NX','EX',900)then_redis.call('INCR','n')end 0";
     const JOB: &str = "QPOP q 1000; EVAL redis.call('INCR','n')redis.call('QACK','q',ARGV[1]) 0 $";
     const ENTRY: &str = "EVAL redis.call('XGROUP','ACK','x','g','0-0','1-0')redis.call('INCR','n') 0";
     const NESTED: &str = "QPOP q 1000; EVAL redis.call('QACK','q',ARGV[1])redis.call('SELECT',1)redis.call('MSETNX','a',1)\
@@ -381,7 +411,6 @@ fn a_conditional_write_is_repeated_only_while_its_condition_holds() {
         "QPOP q 1000; EVAL redis.call('XADD','x','*','a','b')redis.call('QMACK','q',ARGV[1]) 0 $";
     const MOVE: &str = "LMOVE a b LEFT LEFT";
     for (shared, lost, newer, read, expected) in [
-        ("SET n 0 EX 900", REQUEST, REQUEST, "GET n", "1"),
         ("QADD q job", EVENT, EVENT, "XLEN x", ":1"),
         ("QADD q job", JOB, JOB, "GET n", "1"),
         ("QADD q job ID a", JOB, "QPOP q 1000", "EXISTS n", ":0"),
@@ -389,11 +418,9 @@ fn a_conditional_write_is_repeated_only_while_its_condition_holds() {
         ("XADD x 1 a b; XGROUP CREATE x g 0", ENTRY, ENTRY, "GET n", "1"),
         ("RPUSH a job", MOVE, MOVE, "LLEN b", ":1"),
         ("SADD free seat", "SMOVE free ann seat", "SMOVE free bob seat", "EXISTS ann bob", ":1"),
-        ("SET lock ann EX 900", "EVAL redis.call('DEL','lock') 0", "SET lock bob", "GET lock", "bob"),
         ("SET k 1", "SET k 2 IFNE done", "SET k done", "GET k", "done"),
         ("", "SET k 1 IFNE xx", "SET k xx", "GET k", "xx"),
         ("HSET h f 1", "HSETEX h FIELDS 1 f 2 FXX EX 900", "DEL h", "EXISTS h", ":0"),
-        ("HSET h f 1", "HPEXPIRE h 900 FIELDS 1 f", "HSET h f 2", "HGET h f", "2"),
         ("SET k 1", "SET k 2 XX", "DEL k", "EXISTS k", ":0"),
         ("SET k 1 PX 900", "SET k 2 IFEQ 1", "SET k 3", "GET k", "3"),
         ("SET k 1 EX 900", "SET k 2 IFEQ 1 EX 900", "DEL k", "EXISTS k", ":0"),
@@ -406,15 +433,15 @@ fn a_conditional_write_is_repeated_only_while_its_condition_holds() {
     ] {
         assert_eq!(Fork::of(shared, lost, "").differences(), [""; 0], "{lost}");
         assert_eq!(Fork::of(shared, lost, newer).read(read), expected, "{lost}");
+        assert_eq!(Fork::forced(shared, lost, newer).read(read), expected, "{lost}");
         let _injected = inject(Some(Bug::LostWritesOmitConditions));
-        assert_ne!(Fork::of(shared, lost, newer).read(read), expected, "{lost}");
+        assert_ne!(Fork::forced(shared, lost, newer).read(read), expected, "{lost}");
     }
 }
 
 #[test]
 fn a_skipped_write_does_not_skip_other_writes() {
-    const REQUEST: &str =
-        "EVAL redis.call('SETNX','id',1)redis.call('INCR','n')redis.call('EXPIRE','k',900) 0";
+    const REQUEST: &str = "QPOP q 1000; EVAL redis.call('QACK','q',ARGV[1])redis.call('INCR','n')redis.call('EXPIRE','k',900) 0 $";
     for (before, after, read, expected) in [
         ("XADD k * other client", "PING", "XLEN k", ":1"),
         (&["XADD k * a b"; 500].join("; "), "PING", "XLEN k", ":500"),
@@ -422,7 +449,7 @@ fn a_skipped_write_does_not_skip_other_writes() {
         ("SET k v PX 900", "PERSIST k", "TTL k", ":-1"),
         ("SET k v EX 100", "EXPIRE k 5000", "TTL k", ":4940"),
     ] {
-        let mut fork = Fork::of("", &format!("{before}; {REQUEST}; {after}"), "SET id 1");
+        let mut fork = Fork::of("QADD q job", &format!("{before}; {REQUEST}; {after}"), "QPOP q 1000");
         assert_eq!([fork.read("EXISTS n"), fork.read(read)], [":0", expected], "{before}");
     }
 }
@@ -485,36 +512,40 @@ fn a_request_that_was_retried_at_the_target_is_applied_once() {
         let mut fork = Fork::of(&shared, &lost, &retry);
         assert_eq!([fork.read(read), fork.read("KEYS quorate:*")], [expected, ""], "{lost}");
         let _injected = inject(Some(Bug::ForkForgetsRetries));
-        assert_ne!(Fork::of(&shared, &lost, &retry).read(read), expected, "{lost}");
+        assert_ne!(Fork::forced(&shared, &lost, &retry).read(read), expected, "{lost}");
     }
 }
 
 #[test]
 fn earlier_writes_do_not_overwrite_a_retried_request() {
-    const JOBS: &str = "EVAL local_q=redis.call('QINFO','k')return_q_and_q[2] 0";
-    for (shared, earlier, request, read, expected) in [
-        ("", "HSET k f pending", "HSET k f paid", "HGET k f", "paid"),
-        ("", "SET k v", "DEL k", "EXISTS k", ":0"),
-        ("ZADD k 1 m", "ZPOPMIN k", "ZADD k 5 m", "ZSCORE k m", "5"),
-        ("", "ZADD k 1 m", "ZADD k CH 2 n 5 m", "ZSCORE k m", "5"),
-        ("RPUSH k old", "DEL k", "RPUSH k new", "LRANGE k 0 -1", "new"),
-        ("", "INCR k", "EXPIRE k 600", "TTL k", ":540"),
-        ("", "HSET k n 5", "HINCRBY k n 1", "HGET k n", "6"),
-        ("", "ZADD k 5 n", "ZINCRBY k 1 n", "ZSCORE k n", "6"),
-        ("RPUSH k x y", "LREM k 0 x", "LPUSH k x", "LRANGE k 0 -1", "x y"),
-        ("RPUSH k x", "LTRIM k 1 0", "LPUSH k y", "LRANGE k 0 -1", "y"),
-        ("MSET k old t new", "DEL k", "RENAME t k", "MGET k t", "new"),
-        ("RPUSH k old; RPUSH t new", "DEL k", "LMOVE t k LEFT LEFT", "LRANGE k 0 -1", "new"),
-        ("SADD k m; SADD t m", "SREM k m", "SMOVE t k m", "SMEMBERS k", "m"),
-        ("SET k 5", "FLUSHALL", "INCR k", "GET k", "1"),
-        ("XADD k * a b", "DEL k", "XADD k * c d", "XLEN k", ":1"),
-        ("QADD k old", "DEL k", "QADD k new", JOBS, ":1"),
+    for (shared, earlier, request) in [
+        ("", "HSET k f pending", "HSET k f paid"),
+        ("", "SET k v", "DEL k"),
+        ("", "SADD k m", "SREM k m"),
+        ("", "INCR k", "EXPIRE k 600"),
+        ("ZADD k 1 m", "ZPOPMIN k", "ZADD k 5 m"),
+        ("", "ZADD k 1 m", "ZADD k CH 2 n 5 m"),
+        ("RPUSH k old", "DEL k", "RPUSH k new"),
+        ("", "HSET k n 5", "HINCRBY k n 1"),
+        ("", "ZADD k 5 n", "ZINCRBY k 1 n"),
+        ("RPUSH k x y", "LREM k 0 x", "LPUSH k x"),
+        ("RPUSH k x", "LTRIM k 1 0", "LPUSH k y"),
+        ("MSET k old t new", "DEL k", "RENAME t k"),
+        ("RPUSH k old; RPUSH t new", "DEL k", "LMOVE t k LEFT LEFT"),
+        ("SADD k m; SADD t m", "SREM k m", "SMOVE t k m"),
+        ("SET k 5", "FLUSHALL", "INCR k"),
+        ("XADD k * a b", "DEL k", "XADD k * c d"),
+        ("QADD k old", "DEL k", "QADD k new"),
     ] {
         let (shared, retry) = (format!("ONCE; {shared}"), format!("ONCE @ 2 {request}"));
         for lost in [format!("{earlier}; {retry}"), format!("ONCE @ 1 {earlier}; {retry}")] {
-            assert_eq!(Fork::of(&shared, &lost, &retry).read(read), expected, "{lost}");
-            let _injected = inject(Some(Bug::LostWritesOverwriteRetry));
-            assert_ne!(Fork::of(&shared, &lost, &retry).read(read), expected, "{lost}");
+            let mut fork = Fork::of(&shared, &lost, &retry);
+            fork.lost = Fork::of(&shared, "PING; PING", &retry).target;
+            // The set of skipped additions stays while a write is withheld.
+            assert!(
+                fork.has_conflict && fork.differences().iter().all(|key| key.contains(":skipped:")),
+                "{lost}"
+            );
         }
     }
 }
@@ -527,7 +558,6 @@ fn a_retry_loses_nothing_and_counts_once() {
     for (shared, lost, newer, read, expected) in [
         ("", BOTH, &*format!("{BOTH}; INCR k"), "GET k", "7"),
         ("SET k 1", "INCRBY k 100; ONCE @ 1 GETDEL k", "ONCE @ 1 GETDEL k", "GET k", "100"),
-        ("SET k 1", "SET j 1; ONCE @ 1 DEL j k", "ONCE @ 1 DEL j k; SET k new", "MGET j k", "new"),
         ("", "ZADD k NX 0 m; ONCE @ 1 ZINCRBY k 5 m", "ONCE @ 1 ZINCRBY k 5 m", "ZSCORE k m", "5"),
         ("", "INCR k; ONCE @ 1 INCR k", "ONCE @ 1 INCR k", "GET k", "2"),
         ("", "HSET k f v; ONCE @ 1 HINCRBY k n 1", "ONCE @ 1 HINCRBY k n 1", "HGET k n", "1"),
@@ -557,7 +587,7 @@ fn a_retry_loses_nothing_and_counts_once() {
             "v",
         ),
     ] {
-        assert_eq!(Fork::of(&format!("ONCE; {shared}"), lost, newer).read(read), expected, "{lost}");
+        assert_eq!(Fork::overwritten(&format!("ONCE; {shared}"), lost, newer).read(read), expected, "{lost}");
     }
 }
 
@@ -575,16 +605,17 @@ fn a_skipped_request_destroys_nothing_and_reports_a_wrong_order() {
         "EVAL local_j=(redis.call('QPOP','k',99)or{})[1]if_j_then_redis.call('QACK','k',j[1])end 0";
     const JOBS: &str = "EVAL return#(redis.call('QPOP','k',9,'COUNT',9)or{}) 0";
     for (shared, earlier, request, newer, read, expected, has_conflict) in [
-        ("", "HSET k seen 1", "HSET k f paid", "HSET k f sent", "HGET k f", "sent", false),
-        ("", "HSET k f 1", "HSET k f 2 g 2", "HSET k g 3", "HMGET k f g", "2 3", false),
+        ("", "HSET k seen 1", "HSET k f paid", "HSET k f sent", "HGET k f", "sent", true),
+        ("", "HSET k f 1", "HSET k f 2 g 2", "HSET k g 3", "HMGET k f g", "2 3", true),
         ("", "SADD k ann", "SADD k bob", "SREM k bob", "SMEMBERS k", "ann", false),
+        ("SET k 1", "SET j 1", "DEL j k", "SET k new", "MGET j k", "new", true),
         ("", "INCR k", "INCR k", "INCR k", "GET k", "3", false),
-        ("", "RPUSH k old", "DEL k", "RPUSH k new", "LRANGE k 0 -1", "new old", true),
-        ("SET t 0", "SET t 1", "RENAME t k", "SET k new", "MGET k t", "new 1", true),
+        ("", "RPUSH k old", "DEL k", "RPUSH k new", "LRANGE k 0 -1", "new", true),
+        ("SET t 0", "SET t 1", "RENAME t k", "SET k new", "MGET k t", "new", true),
         ("SET k a", "DELEX k IFEQ a", "SET k b", "SET k new", "GET k", "new", true),
-        ("", "ZADD k GT 5 m", "ZINCRBY k 10 m", "", "ZSCORE k m", "10", false),
+        ("", "ZADD k GT 5 m", "ZINCRBY k 10 m", "", "ZSCORE k m", "10", true),
         ("ZADD k 1 m", "ZREMRANGEBYSCORE k 0 5", "ZADD k 7 m", "ZADD k 9 m", "ZSCORE k m", "9", true),
-        ("RPUSH k a", "LTRIM k 1 -1", "RPUSH k b", "", "LLEN k", ":1", true),
+        ("RPUSH k a", "LTRIM k 1 -1", "RPUSH k b", "", "LLEN k", ":2", true),
         (
             LARGE_STREAM,
             "",
@@ -594,12 +625,11 @@ fn a_skipped_request_destroys_nothing_and_reports_a_wrong_order() {
             "20",
             true,
         ),
-        ("", "INCR k", "SET k 5", "INCR k", "GET k", "7", true),
-        ("", "INCR k; SET bill open", PAY, "", "MGET k bill", "1 open", true),
-        ("SET k 1", "INCRBY k 100", SWEEP, "", "MGET k sum", "100 1", true),
+        ("", "INCR k", "SET k 5", "INCR k", "GET k", "6", true),
+        ("", "INCR k; SET bill open", PAY, "", "MGET k bill", "1", true),
+        ("SET k 1", "INCRBY k 100", SWEEP, "", "MGET k sum", "0 1", true),
         ("", "XADD k 1 a b", FORWARD, "", "XLEN k", ":1", false),
-        ("XADD k 1 a b", "", FORWARD, "", "XLEN k", ":0", false),
-        ("XADD k 1 a b; XADD k 2 c d", FORWARD, FORWARD, "", "XLEN k", ":1", false),
+        ("XADD k 1 a b", "", FORWARD, "", "XLEN k", ":0", true),
         ("", "QADD k a", WORK, "", JOBS, ":1", false),
         ("QADD k a", "", WORK, "", JOBS, ":0", false),
         ("QADD k a; QADD k b ID x", WORK, WORK, "", JOBS, ":1", false),
@@ -620,6 +650,12 @@ fn a_skipped_request_destroys_nothing_and_reports_a_wrong_order() {
         let mut fork = Fork::of(&shared, &lost, &format!("ONCE @ 1 {request}; {newer}"));
         assert_eq!((&*fork.read(read), fork.has_conflict), (expected, has_conflict), "{lost}");
     }
+
+    // The retry has changed the stream, so the removal of the consumed entries waits for the operator.
+    let (shared, retry) = ("ONCE; XADD k 1 a b; XADD k 2 c d", format!("ONCE @ 1 {FORWARD}"));
+    let lost = format!("{FORWARD}; {retry}");
+    assert!(Fork::of(shared, &lost, &retry).has_conflict);
+    assert_eq!(Fork::overwritten(shared, &lost, &retry).read("XLEN k"), ":1");
 }
 
 #[test]
@@ -708,7 +744,7 @@ fn keys_expire_as_they_would_have() {
         "RPUSH l a b; PEXPIRE l 100; LSET l 0 c; RPUSH l d; PEXPIRE l 900000; LMOVE l m LEFT LEFT",
         "SET n 1 PX 15; PEXPIRE n 15; PING; PING; INCR n",
     ] {
-        assert_eq!(Fork::of("SET k 5 PX 1000", lost, "").differences(), [""; 0], "{lost}");
+        assert_eq!(Fork::overwritten("SET k 5 PX 1000", lost, "").differences(), [""; 0], "{lost}");
     }
 }
 
@@ -760,7 +796,7 @@ fn a_merge_keeps_names_dependencies_and_compensations() {
         ("QADD q one ID a", DONE, "QADD q two ID b AFTER a", "b two"),
         ("QADD q one ID a", "QJOB CANCEL q a", "QADD q two ID b AFTER a", ""),
     ] {
-        let jobs = Fork::of(shared, lost, newer).read("QPOP q 1000 COUNT 9");
+        let jobs = Fork::overwritten(shared, lost, newer).read("QPOP q 1000 COUNT 9");
         assert_eq!(
             Vec::from_iter(jobs.split(' ').filter(|word| !word.starts_with(':'))).join(" "),
             due,
@@ -778,7 +814,7 @@ fn a_job_takes_effect_once_if_another_has_its_id_or_its_number() {
         ("QADD q one ID a", "WORK", "WORK; DEL q; QADD q two ID b"),
         ("QSET q KEEP 5", "QADD q one ID a; SWAPDB 1 2; WORK", "QADD q two ID b"),
     ] {
-        let mut fork = Fork::of(shared, &lost.replace("WORK", WORK), &newer.replace("WORK", WORK));
+        let mut fork = Fork::forced(shared, &lost.replace("WORK", WORK), &newer.replace("WORK", WORK));
         assert_eq!(fork.read("GET n"), "1", "{newer}");
         assert!(fork.read("QPOP q 1000 COUNT 9").contains(" two "), "{newer}");
     }
@@ -836,7 +872,7 @@ fn before_cluster_version_8_a_script_replaces_or_merges_a_queue() {
             target.run(0, "QADD q newer");
         }
         let mut decoder = Decoder::new(Limits::default());
-        decoder.feed(&recorder.finish()[0][0].1);
+        decoder.feed(&recorder.finish()[0][1].1);
         let line = Line::from_iter(decoder.next().unwrap().unwrap().iter().map(<[u8]>::to_vec));
         assert!(!target.run_args(0, &Vec::from_iter(line.iter().map(Vec::as_slice))).starts_with('-'));
         assert!(target.run(0, "QINFO q ID lost").contains("delayed"));
@@ -853,7 +889,7 @@ fn definitions_of_search_indexes_are_repeated() {
         "FLUSHALL; FT.CREATE i SCHEMA b GEO",
         "FLUSHDB SLOTS 0 9 DROPINDEXES; FT.CREATE i SCHEMA b GEO",
     ] {
-        let fork = Fork::of("FT.CREATE i SCHEMA a TAG", lost, "");
+        let fork = Fork::overwritten("FT.CREATE i SCHEMA a TAG", lost, "");
         assert_eq!(catalog(&fork.target), catalog(&fork.lost), "{lost}");
     }
 }
@@ -866,5 +902,58 @@ fn a_change_through_an_alias_is_repeated_on_its_own_index() {
     for lost in ["ft.dropindex live", "FT.ALTER live SCHEMA ADD b TEXT"] {
         let in_order = Fork::of(&format!("{shared}; {lost}"), newer, "").lost;
         assert_eq!(catalog(&Fork::of(shared, lost, newer).target), catalog(&in_order), "{lost}");
+    }
+}
+
+#[test]
+fn a_withheld_write_applies_on_request_with_all_that_depends_on_it() {
+    const JOBS: &str = "EVAL local_q=redis.call('QINFO','q')return_q_and_q[2]+q[4]or_0 0";
+    const ENTRY: &str = "EVAL redis.call('XADD','x','*','a',redis.call('GET','k')) 0";
+    const JOB: &str = "EVAL redis.call('QADD','q',redis.call('GET','k')) 0";
+    const WORK: &str = "QPOP q 1000; EVAL redis.call('INCR','n')redis.call('QACK','q',ARGV[1]) 0 $";
+    for (lost, read, by_default, on_request) in [
+        ("SET k 5; INCR k; COPY k j", "MGET k j", "1", "6 6"),
+        ("FLUSHDB; INCR n", "EXISTS k k n", ":2", ":1"),
+        ("SWAPDB 0 1; SET j 2", "MGET k j", "1", "2"),
+        ("EXPIRE k 900", "TTL k", ":40", ":840"),
+        ("SADD s old new", "SCARD s", ":0", ":2"),
+        (&format!("{ENTRY}; XADD x * b 2"), "XLEN x", ":1", ":2"),
+        (&format!("{JOB}; QADD q other"), JOBS, ":1", ":2"),
+        (&format!("{JOB}; QADD q other DELAY 900000"), JOBS, ":0", ":2"),
+        (&format!("{JOB}; {WORK}"), "GET n", "", "1"),
+        ("XGROUP DESTROY y g", "EVAL return#redis.call('XINFO','GROUPS','y') 0", ":1", ":0"),
+    ] {
+        let shared = "SET k 1 EX 100; SADD s old; XGROUP CREATE y g 0 MKSTREAM";
+        let newer = "INCR k; DECR k; SREM s old; XADD y * a b";
+        let mut fork = Fork::of(shared, lost, newer);
+        assert_eq!((&*fork.read(read), fork.has_conflict), (by_default, true), "{lost}");
+
+        let mut fork = Fork::overwritten(shared, lost, newer);
+        assert_eq!((&*fork.read(read), fork.has_conflict), (on_request, false), "{lost}");
+    }
+}
+
+#[test]
+fn a_withheld_write_leaves_no_ttl_suspended() {
+    assert_eq!(Fork::of("SET k 1 EX 100", "EXPIRE k 900; MSET k 2 j 2", "SET j 3").read("TTL k"), ":840");
+}
+
+#[test]
+fn the_scripts_of_a_file_without_annotations_follow_the_rule() {
+    const EVENT: &str = "ONCE @ 1 EVAL redis.call('INCR','n')redis.call('XADD','x','*','a','b') 0";
+    const BOTH: &str = "EVAL return{redis.call('GET','n'),redis.call('XLEN','x')} 0";
+    for (lost, newer, expected, withheld) in [
+        ("ONCE @ 1 INCR n; ONCE @ 2 INCRBY n 10", "ONCE @ 1 INCR n", "11 :0", 0),
+        ("ONCE @ 1 SET n 5 XX", "INCR n", "1 :0", 1),
+        ("ONCE @ 1 MSETNX a 1 b 2", "INCR n", "1 :0", 0),
+        (EVENT, "INCR n; XADD x * c d", "2 :2", 0),
+        (EVENT, EVENT, "1 :1", 0),
+        (&format!("SET n 5; {EVENT}"), EVENT, "1 :1", 3),
+    ] {
+        let (mut fork, mut writes) =
+            Fork::before_replay(&parse("ONCE; SET n 0 EX 900"), &parse(lost), &parse(newer));
+        writes.iter_mut().for_each(Write::remove_annotation);
+        let errors = replay_file(&writes, &mut fork, &[false]);
+        assert_eq!((&*fork.read(BOTH), errors.len()), (expected, withheld), "{lost}: {errors:?}");
     }
 }

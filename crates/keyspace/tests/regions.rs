@@ -1,6 +1,6 @@
 //! Active-active regions: the merge rules, conflicts, long partitions and changes of the region table.
 
-mod group;
+pub(crate) mod group;
 pub(crate) mod merging;
 pub(crate) mod modules;
 pub(crate) mod pairs;
@@ -12,8 +12,8 @@ use quorate_keyspace::regions::{Change, Changeset, ChangesetError, LostValue, Re
 
 use group::Group;
 
-const EAST: usize = 0;
-const WEST: usize = 1;
+pub(crate) const EAST: usize = 0;
+pub(crate) const WEST: usize = 1;
 const NORTH: usize = 2;
 
 /// Runs `before` in east for all regions, and then the concurrent writes `east` and `west`, in this order.

@@ -564,6 +564,10 @@ impl Keyspace {
         let lost = self.begin_lost_transaction();
         if lost.is_some() {
             self.note_lost_reads(steps);
+            self.observe_watches(watches);
+        }
+        if self.observers.regions.is_some() {
+            watches.iter().for_each(|watch| self.note_reads_in_region(watch.db, [watch.key]));
         }
         match numbers.next().filter(|_| self.level().supports_once) {
             Some(number) => self.apply_transaction_once(number, watches, steps, seed, replies, host),

@@ -8,11 +8,12 @@ use std::collections::BTreeSet;
 use quorate_data::types::stream::StreamId;
 
 use crate::state::deferred_effects::{Addition, Condition, DbKey, DeferredEffects, SKIPPED_PREFIX};
+use crate::state::footprint::Observation;
 use crate::state::psync_journal::Journal;
 
 /// Adds its argument to the set. The set has no TTL, because an interrupted replay may resume at any time.
 pub(super) const SKIP: &[u8] = b"redis.call('SADD', KEYS[1], ARGV[1])";
-const HAS_ANY: &[u8] =
+pub(super) const HAS_ANY: &[u8] =
     b"for _, number in ipairs(ARGV) do if redis.call('SISMEMBER', KEYS[1], number) == 0 then return true end end return 0";
 
 impl DeferredEffects {
@@ -23,25 +24,14 @@ impl DeferredEffects {
 
     /// Returns the number of a new addition.
     pub(super) fn add(&mut self, db: usize) -> usize {
+        self.observations.push(Observation::Addition(self.additions.len()));
         self.additions.push(Addition { db, is_guarded: false });
         self.additions.len() - 1
     }
 
-    /// Notes an addition that is repeated even if its write is skipped. A request needs it to be recorded, so that no later retry runs.
-    pub(super) fn add_unconditional(&mut self, db: usize) {
-        if self.request.is_some() {
-            self.add(db);
-        }
-    }
-
     pub(super) fn add_entry(&mut self, at: &DbKey, id: StreamId) {
-        if self.may_be_replaced(at) {
-            self.added_entries.remove(at);
-            self.add_unconditional(at.0);
-        } else {
-            let number = self.add(at.0);
-            self.added_entries.entry(at.clone()).or_default().insert(id, number);
-        }
+        let number = self.add(at.0);
+        self.added_entries.entry(at.clone()).or_default().insert(id, number);
     }
 
     /// A write that has not ended may still get a condition.

@@ -1,4 +1,6 @@
-//! Finds out whether the target has changed what a write of a document or a filter has relied on.
+//! Finds out whether the target has changed what a write of a filter has relied on.
+//!
+//! The checks of JSON writes are part of the changeset format since cluster version 8. Only release 0.2.0 evaluates them.
 //!
 //! A *check* has three words:
 //! - a JSON path; `deletions` for that count of a cuckoo filter; or a command on a filter, and optionally a space and its argument,
@@ -8,13 +10,12 @@
 use std::collections::BTreeSet;
 
 use quorate_data::number::parse_i64;
-use quorate_data::types::json::{Change, Kind, Node, Path, PathChange, Steps, path_text};
+use quorate_data::types::json::{Change, Node, Path, PathChange, Steps, path_text};
 use quorate_data::value::Value;
 use quorate_script::Sha;
 
 use crate::command::JsonWrite;
 use crate::psync::documents::{JsonLine, slices};
-use crate::state::deferred_effects::StartOfKey;
 use crate::state::keyspace::Keyspace;
 
 /// Defines the Lua function `is_unchanged` for the checks in a range of the arguments.
@@ -188,33 +189,5 @@ impl JsonLine<'_> {
         let repeated =
             new.filter(|_| matches!(self.write, JsonWrite::Set | JsonWrite::SetMany | JsonWrite::Merge));
         self.overwritten(old).into_iter().flat_map(|path| check(path, old, repeated)).collect()
-    }
-
-    /// The checks at the start of its transaction with which its own `checks` pass, and its paths match.
-    pub(super) fn checks_at_start(self, checks: &[Vec<u8>], start: &mut StartOfKey) -> Vec<Vec<u8>> {
-        use JsonWrite::*;
-        let (old, mut words) = (start.document.as_ref(), Vec::new());
-        for [path, _, types] in checks.as_chunks().0 {
-            let path = positions(path)
-                .next()
-                .filter(|_| start.has_moved_elements)
-                .map_or(&path[..], |(array, _)| array);
-            if start.checked.insert([path.to_vec(), types.clone()]) {
-                let [path, sha, _] = check(path.to_vec(), old, None);
-                words.extend([path, sha, types.clone()]);
-            }
-        }
-        for path in self.paths().iter().take(CHECKS_MAX).map(|path| with_all_matches(path)) {
-            let mut nearest = [&path[..]].into_iter().chain(segments(&path).pop().map(|(parent, _)| parent));
-            let Some((path, node)) = nearest.find_map(|path| Some((path, first_match(old, path)?))) else {
-                continue;
-            };
-            let types = if let Kind::Number(_) = node.kind() { "integer number" } else { node.kind().name() };
-            if start.checked.insert([path.to_vec(), types.into()]) {
-                words.extend([path.to_vec(), Vec::new(), types.into()]);
-            }
-        }
-        start.has_moved_elements |= matches!(self.write, Delete | Append | Insert | Pop | Trim);
-        words
     }
 }

@@ -6,13 +6,13 @@ use quorate_inject::{Bug, is_injected};
 use quorate_resp::encode_command;
 
 use super::Commands;
-use super::guard::Guard;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::routing::unwrap_once;
 use crate::command::{Change, Command, Effects, Nested, Props, Repeat, named};
 use crate::entry::batch::{Element, Step};
 use crate::psync::documents::JsonLines;
-use crate::state::deferred_effects::{DbKey, Mark};
+use crate::state::deferred_effects::DbKey;
+use crate::state::footprint::{Footprint, Usage};
 use crate::state::keyspace::{DATABASES_SETTING, Keyspace};
 use crate::state::renames::RENAMES_PREFIX;
 use crate::state::users::PASSWORD_SETTING;
@@ -22,6 +22,7 @@ pub(super) struct Cause<'a> {
     pub(super) name: &'static str,
     pub(super) effects: &'static Effects,
     pub(super) repeat: Repeat,
+    pub(super) usage: Usage,
     pub(super) db: usize,
     pub(super) args: &'a [&'a [u8]],
     pub(super) random: Random,
@@ -63,8 +64,17 @@ impl WriteCtx<'_> {
                 }
             });
         }
-        let mut cause =
-            Cause { name, effects, repeat, db, args, random: self.random(), json: JsonLines::default() };
+        let usage = if command.has(Props::ADDITIVE) { Usage::Adds } else { Usage::Changes };
+        let mut cause = Cause {
+            name,
+            effects,
+            repeat,
+            usage,
+            db,
+            args,
+            random: self.random(),
+            json: JsonLines::default(),
+        };
         let result = if command.is_script() { self.call_lost_script(run) } else { run(self) };
         self.keyspace.with_journal(|keyspace, journal| {
             if repeat == Repeat::Elements && is_injected(Bug::LostWritesOmitEffects) {
@@ -75,13 +85,6 @@ impl WriteCtx<'_> {
             }
             keyspace.put_changes(journal, &mut cause);
             if result.is_ok() && !journal.deferred().in_inherited_job {
-                journal.deferred().replaced_dbs.extend((0..keyspace.databases()).filter(
-                    |other| match change {
-                        Change::FlushDb => *other == db,
-                        Change::SwapDb => args.contains(&other.to_string().as_bytes()),
-                        _ => change == Change::FlushAll,
-                    },
-                ));
                 if change == Change::ServerState {
                     journal.line(db, args);
                 }
@@ -98,23 +101,7 @@ impl WriteCtx<'_> {
         let transaction = self.keyspace.begin_lost_transaction();
         self.keyspace.with_journal(|_, journal| journal.deferred().in_script = true);
         let result = run(self);
-        self.keyspace.with_journal(|_, journal| {
-            journal.deferred().in_script = false;
-            journal.deferred().counters.clear();
-            if let Some((start, id)) = journal.deferred().record_id.take() {
-                // The number may not be an ID, so the jobs and stream entries stay.
-                let start = Mark { events: start.events, ..journal.mark() };
-                journal.guard(start, Guard::All, &[id]);
-            }
-            // SET NX alone states its condition.
-            if let Some((start, id)) = journal.deferred().request_id.take()
-                && journal.events.len() > start.events + 1
-            {
-                // The key may not be a request ID. A duplicate job or stream entry is better than a missing one.
-                let start = Mark { events: start.events, ..journal.mark() };
-                journal.guard(start, Guard::All, &[id]);
-            }
-        });
+        self.keyspace.with_journal(|_, journal| journal.deferred().in_script = false);
         if let Some(start) = transaction {
             self.keyspace.end_lost_transaction(start);
         }
@@ -129,6 +116,7 @@ impl Keyspace {
             name: "",
             effects: &Effects::IMPLICIT,
             repeat: Repeat::Implicit,
+            usage: Usage::Changes,
             db: 0,
             args: &[],
             random: Random::new(0),
@@ -162,8 +150,10 @@ fn settings_of<'a>(args: &[&'a [u8]]) -> impl Iterator<Item = Vec<&'a [u8]>> {
 #[must_use]
 pub fn untranslated(element: &Element<'_>) -> Commands {
     let mut effects = Commands::new();
+    let mut has_script = false;
     let mut add = |db: usize, args: &[&[u8]]| {
         let args = unwrap_once(args);
+        has_script |= named(args).is_some_and(Command::is_script);
         let needs_token = named(args).is_some_and(|command| {
             command.nested == Nested::Once
                 || command.has(Props::CHECKS_TOKEN)
@@ -184,5 +174,16 @@ pub fn untranslated(element: &Element<'_>) -> Commands {
             }
         }),
     }
-    effects
+    if effects.is_empty() {
+        return effects;
+    }
+
+    let mut footprint = Footprint::of_encoded(&effects);
+    footprint.is_unbounded |= has_script;
+    if let Element::Transaction { watches, .. } = element {
+        for watch in watches {
+            footprint.keys.entry((watch.db, watch.key.into())).or_default().is_checked = true;
+        }
+    }
+    footprint.annotate(effects)
 }

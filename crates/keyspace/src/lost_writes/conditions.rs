@@ -1,6 +1,6 @@
-//! Finds the conditions of lost writes. Each holds at a target whose keys have not changed, also if they have expired by then.
+//! The conditions that clients have stated: options such as XX, and acknowledgements. They also bind a write that the operator overwrites
+//! with. Each holds at a target whose keys have not changed, also if they have expired by then.
 
-use quorate_data::encodings::EncodingRules;
 use quorate_data::number::parse_i64;
 use quorate_data::types::queue::{Job, State};
 use quorate_data::value::Value;
@@ -11,9 +11,10 @@ use super::commands::Cause;
 use super::keys::KeyChange;
 use super::streams::PRELUDE;
 use super::strings::text_of;
-use crate::command::{Change, Options, Region, Repeat};
+use crate::command::{Change, Options};
 use crate::psync::documents::slices;
-use crate::state::deferred_effects::{Condition, DeferredEffects, Mark, StartOfKey};
+use crate::state::deferred_effects::{Condition, DeferredEffects};
+use crate::state::psync_journal::Journal;
 
 /// The arguments are a command, without its key, that must return 0.
 const LACKS: &[u8] = b"return redis.pcall(ARGV[1], KEYS[1], unpack(ARGV, 2)) == 0";
@@ -103,14 +104,10 @@ impl Cause<'_> {
     }
 
     /// The conditions of the command on one of its keys, except those that its effects state themselves.
-    pub(super) fn conditions(&self, change: &KeyChange<'_>, in_script: bool) -> Vec<Condition> {
+    pub(super) fn conditions(&self, change: &KeyChange<'_>) -> Vec<Condition> {
         let (old, is_source) = (change.values().0, self.args.get(1) == Some(&&*change.at.1));
         let if_new = || (!change.old.existed).then(|| change.is_missing());
         Vec::from_iter(match self.effects.change {
-            _ if let Repeat::Json(write) = self.repeat => {
-                let checks = self.json.of(write, self.args, &change.at.1).checks(old, change.values().1);
-                change.passes(&checks, change.old.expiry_ms)
-            }
             _ if self.has_option("FNX") => {
                 return self.fields().map(|field| change.condition(&[LACKS], &[b"HEXISTS", field])).collect();
             }
@@ -135,93 +132,38 @@ impl Cause<'_> {
                 Some(Value::List(list)) => Some(change.has("LPOS", list.peek(from))),
                 _ => None,
             },
-            // A script that releases or extends a lock has compared its value.
-            _ if in_script
-                && (self.effects.region == Region::Delete && self.args.len() == 2
-                    || self.repeat == Repeat::Expiry) =>
-            {
-                change.has_old_string()
-            }
             _ => None,
         })
     }
 }
 
+impl Journal {
+    /// Notes the lost jobs and stream entries that a command has acknowledged.
+    pub(super) fn observe_consumed(&mut self, cause: &Cause<'_>, change: &KeyChange<'_>) {
+        let deferred = self.deferred();
+        let consumed = match (cause.effects.change, change.values()) {
+            (Change::FinishJobs, (Some(Value::Queue(old)), Some(Value::Queue(new)))) => {
+                let addition = |job| deferred.queues.get(change.at)?.additions.get(&job).copied();
+                Vec::from_iter(new.changed_jobs(old).into_iter().filter_map(addition))
+            }
+            (Change::AdvanceGroup, (Some(Value::Stream(old)), Some(Value::Stream(new)))) => {
+                let [from, to] = [old, new].map(|stream| {
+                    stream.group(cause.args[3]).map(|group| group.last_id()).unwrap_or_default()
+                });
+                let entries = deferred
+                    .added_entries
+                    .get(change.at)
+                    .into_iter()
+                    .flat_map(|ids| ids.range(from..=to.max(from)));
+                entries.filter(|(id, _)| **id > from).map(|(_, addition)| *addition).collect()
+            }
+            _ => return,
+        };
+        self.observe_needs(consumed);
+    }
+}
+
 impl DeferredEffects {
-    /// The client has not stated the `conditions` of a JSON write, so they must not skip only a part of its transaction.
-    pub(super) fn note_documents(
-        &mut self,
-        cause: &Cause<'_>,
-        changes: &[KeyChange<'_>],
-        conditions: &[Condition],
-    ) {
-        let mut conditions = conditions.iter().peekable();
-        for change in changes.iter().filter(|_| self.acknowledgements.is_some()) {
-            let own = conditions.next_if(|condition| condition.at.as_ref() == Some(change.at));
-            let start = self.starts.entry(change.at.clone()).or_insert_with(|| {
-                let document = change.values().0.filter(|old| matches!(old, Value::Json(_))).cloned();
-                Some(StartOfKey { document, expiry_ms: change.old.expiry_ms, ..StartOfKey::default() })
-            });
-            if let (Repeat::Json(write), Some(start)) = (cause.repeat, start) {
-                let line = cause.json.of(write, cause.args, &change.at.1);
-                let checks = line.checks_at_start(own.map_or(&[], |own| &own.args[1..]), start);
-                self.start_conditions.extend(change.passes(&checks, start.expiry_ms));
-            }
-        }
-    }
-
-    /// A script that sets a key with NX, and does not write it again, uses it as a request ID. The rest of the script depends on it.
-    pub(super) fn note_request_id(&mut self, cause: &Cause<'_>, changes: &[KeyChange<'_>], start: Mark) {
-        if cause.repeat != Repeat::Expiry {
-            self.request_id.take_if(|(_, id)| changes.iter().any(|change| Some(change.at) == id.at.as_ref()));
-        }
-        if self.in_script && self.record_id.is_none() && cause.is_set_nx() {
-            self.request_id.get_or_insert_with(|| (start, changes[0].is_missing()));
-        }
-    }
-
-    /// A script that creates a key or field with the value of a counter in its name has allocated an ID. The target may have given that ID to
-    /// another record, which the rest of the script must not overwrite.
-    pub(super) fn note_record_id(
-        &mut self,
-        cause: &Cause<'_>,
-        change: &KeyChange<'_>,
-        start: Mark,
-        rules: &EncodingRules,
-    ) {
-        let number = |word: &[u8]| str::from_utf8(word).ok()?.parse::<u64>().ok();
-        let is_id = |name: &[u8]| {
-            name.split(|byte| !byte.is_ascii_alphanumeric())
-                .filter_map(number)
-                .any(|id| self.counters.contains(&id))
-        };
-        let (old, new) = change.values();
-        let condition = match (cause.effects.change, new) {
-            _ if !self.in_script || self.record_id.is_some() => None,
-            (Change::Increment, _) => {
-                return self.counters.extend(text_of(new).and_then(|text| number(&text)));
-            }
-            (Change::IncrementField, Some(Value::Hash(hash))) => {
-                return self.counters.extend(hash.get(rules, cause.args[2]).and_then(number));
-            }
-            (Change::Set | Change::SetFields, _) | (_, Some(Value::Json(_)))
-                if !change.old.existed && is_id(&change.at.1) =>
-            {
-                Some(change.is_missing())
-            }
-            (Change::SetFields, _) => {
-                let mut fields = cause.args[2..].iter().step_by(2);
-                let field =
-                    fields.find(|name| is_id(name) && old.is_none_or(|old| !old.has_member(rules, name)));
-                field.map(|name| change.condition(&[LACKS], &[b"HEXISTS", name]))
-            }
-            _ => None,
-        };
-        if let Some(condition) = condition {
-            self.record_id = Some((start, condition));
-        }
-    }
-
     /// Notes the acknowledgement of a job or of entries that the target has too, and may have given to another consumer.
     pub(super) fn note_acknowledgement(&mut self, cause: &Cause<'_>, change: &KeyChange<'_>) {
         if let (old, Some(Value::Stream(_))) = change.values() {

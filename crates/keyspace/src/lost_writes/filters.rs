@@ -6,14 +6,12 @@ use quorate_data::types::filter::Budget;
 use quorate_data::value::Value;
 use quorate_script::Sha;
 
-use super::SCRIPT_ARGS_MAX;
 use super::checks::check_reply;
+use super::{SCRIPT_ARGS_MAX, Words};
 use crate::command::FilterWrite;
 
 /// A script compares a chunk with one reply of SCANDUMP, which has at most this size.
 const CHUNK_BYTES_MAX: usize = 1 << 20;
-
-type Words = Vec<Vec<u8>>;
 
 /// Splits CF.INSERT before its items.
 fn split_items<'a, 'b>(args: &'a [&'b [u8]]) -> (&'a [&'b [u8]], &'a [&'b [u8]]) {

@@ -18,7 +18,7 @@ use crate::state::psync_journal::{Journal, JournalEvent, Line};
 
 /// Follows the table `f` of functions. Each step has the number of its words, and is a command, `ELSE`, or `IF`, `OR` or `CALL` with a
 /// function, keys and arguments. An `OR` that holds satisfies the `IF` after it. As in a transaction, a failed step does not stop the others.
-const RUN_STEPS: &[u8] = b"local at, failure, skips, holds = 1 while ARGV[at] do local verb, last, reply, ok = ARGV[at + 1], at + ARGV[at] \
+pub(super) const RUN_STEPS: &[u8] = b"local at, failure, skips, holds = 1 while ARGV[at] do local verb, last, reply, ok = ARGV[at + 1], at + ARGV[at] \
     if verb == 'ELSE' then skips = not skips elseif skips or verb == 'IF' and holds then \
     elseif verb == 'IF' or verb == 'OR' or verb == 'CALL' then local keys = at + 3 + ARGV[at + 3] \
     ok, reply = pcall(f[ARGV[at + 2] + 0], {unpack(ARGV, at + 4, keys)}, {unpack(ARGV, keys + 1, last)}) \
@@ -140,11 +140,21 @@ impl Journal {
         }
     }
 
-    /// Makes a whole transaction depend on the conditions of its JSON writes.
-    pub(super) fn guard_documents(&mut self, start: Mark) {
-        self.deferred().starts.clear();
-        let conditions = std::mem::take(&mut self.deferred().start_conditions);
-        self.guard(start, Guard::All, &conditions);
+    /// Keeps the commands of `write` for the case that the request is skipped because it was retried, and that the condition holds.
+    pub(super) fn if_retried(
+        &mut self,
+        at: usize,
+        condition: Option<Condition>,
+        write: impl FnOnce(&mut Self),
+    ) {
+        let end = self.mark();
+        write(self);
+        self.guard(end, Guard::All, condition.as_slice());
+        for event in self.events.split_off(end.events) {
+            if let JournalEvent::Command(line) = event {
+                self.deferred().fallbacks.push(Fallback { at, line, is_for_retry: true });
+            }
+        }
     }
 
     /// Replaces the events from `start` on by a script that first checks the conditions. Commands that fit no script stay unconditional.
@@ -251,7 +261,6 @@ impl Keyspace {
     #[cold]
     pub(crate) fn end_lost_transaction(&mut self, start: Mark) {
         if let Some(journal) = self.journal() {
-            journal.guard_documents(start);
             journal.deferred().has_reads = false;
             let conditions = journal.deferred().acknowledgements.take().unwrap_or_default();
             journal.guard(start, Guard::Any, &Option::<Vec<_>>::from_iter(conditions).unwrap_or_default());

@@ -11,13 +11,13 @@ use quorate_data::value::Value;
 use quorate_script::Sha;
 
 use super::commands::Cause;
-use super::expiry::{SUSPENDED_MS, field_may_expire, may_expire, queue_may_expire};
+use super::guard::Guard;
 use super::modules::{put_filter, put_items, put_json};
 use super::strings::put_string;
 use super::{SCRIPT_ARGS_MAX, fits_script};
 use crate::command::{Change, Repeat};
 use crate::psync::translate::{KeyWriter, removed_range};
-use crate::state::deferred_effects::{Condition, DbKey};
+use crate::state::deferred_effects::DbKey;
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::psync_journal::{Journal, OldKey};
 use crate::state::table::Record;
@@ -25,18 +25,22 @@ use crate::state::table::Record;
 /// The default limit of an argument. A larger value is computed again by its command.
 pub(super) const PAYLOAD_BYTES_MAX: usize = 512 << 20;
 
+/// The expiry time of a key until it gets its final one. It tells the key from one whose extension was skipped.
+const SUSPENDED_MS: u64 = 253_402_300_798_765;
+
 /// Executes a command. If that creates the key, it gets the expiry time in the first argument.
-const KEEP_TTL: &[u8] = b"if redis.call('EXISTS', KEYS[1]) == 1 then return redis.call(unpack(ARGV, 2)) end \
+pub(super) const KEEP_TTL: &[u8] =
+    b"if redis.call('EXISTS', KEYS[1]) == 1 then return redis.call(unpack(ARGV, 2)) end \
     redis.pcall(unpack(ARGV, 2)) redis.call('PEXPIREAT', KEYS[1], ARGV[1])";
 /// Restores a missing key from the time in the first argument on. Before that time, a client has deleted it.
-const REVIVE: &[u8] = b"local now = redis.call('TIME') \
+pub(super) const REVIVE: &[u8] = b"local now = redis.call('TIME') \
     if now[1] * 1000 + now[2] / 1000 >= tonumber(ARGV[1]) then redis.pcall('RESTORE', KEYS[1], unpack(ARGV, 2)) end";
 /// Sets the second expiry time, unless the target has extended the TTL beyond the first, or has removed it. The third argument is the old
 /// expiry time or 0. A key without a TTL gets one millisecond more.
 const SUSPEND_TTL: &[u8] = b"local ms = redis.call('PEXPIRETIME', KEYS[1]) \
     if ms <= tonumber(ARGV[1]) and (ms > 0 or ARGV[3] == '0') then redis.call('PEXPIREAT', KEYS[1], ARGV[2] + (ms < 0 and 1 or 0)) end";
 /// The arguments are [`SUSPENDED_MS`], and the expiry time or 0 for a key that had a TTL and for one that had none.
-const RESUME_TTL: &[u8] =
+pub(super) const RESUME_TTL: &[u8] =
     b"local ms = ({ARGV[2], ARGV[3]})[redis.call('PEXPIRETIME', KEYS[1]) - ARGV[1] + 1] \
     if ms == '0' then redis.call('PERSIST', KEYS[1]) elseif ms then redis.call('PEXPIREAT', KEYS[1], ms) end";
 /// Deletes a key whose payload has the given SHA-1.
@@ -46,7 +50,7 @@ const EVICT: &[u8] = b"local payload = redis.pcall('DUMP', KEYS[1]) \
 const REMOVE_SCORED: &[u8] = b"for i = 1, #ARGV, 2 do \
     if tonumber(redis.call('ZSCORE', KEYS[1], ARGV[i]) or '') == tonumber(ARGV[i + 1]) then redis.call('ZREM', KEYS[1], ARGV[i]) end end";
 /// Keeps a lock held until the time that its holder was promised, unless another client has it.
-const HOLD: &[u8] = b"local now = redis.call('TIME') local ms = math.min(ARGV[2] - now[1] * 1000 - math.floor(now[2] / 1000), 86400000) \
+pub(super) const HOLD: &[u8] = b"local now = redis.call('TIME') local ms = math.min(ARGV[2] - now[1] * 1000 - math.floor(now[2] / 1000), 86400000) \
     if ms > 0 and redis.pcall('EXTEND', KEYS[1], ARGV[1], ms) ~= 1 then redis.call('LOCK', KEYS[1], ms) end";
 
 impl KeyWriter<'_> {
@@ -73,7 +77,7 @@ impl KeyWriter<'_> {
     }
 
     /// Ends [`SUSPEND_TTL`]. A key that had no TTL at the target gets `persistent_ms`.
-    fn resume_ttl(&mut self, ms: u64, persistent_ms: u64) {
+    pub(super) fn resume_ttl(&mut self, ms: u64, persistent_ms: u64) {
         let times = [SUSPENDED_MS, ms, persistent_ms].map(|ms| ms.to_string());
         self.script(RESUME_TTL, &times.each_ref().map(String::as_bytes));
     }
@@ -140,18 +144,12 @@ impl Keyspace {
                 let mut out = KeyWriter { journal, db: at.0, key: &at.1 };
                 if has_ttl {
                     out.resume_ttl(old.expiry_ms, old.expiry_ms);
-                } else if let Some(base) =
-                    queue.filter(|queue| queue.expiry_ms != old.expiry_ms).and_then(|queue| queue.base)
+                } else if queue.is_some_and(|queue| queue.expiry_ms != old.expiry_ms && queue.base.is_some())
                 {
-                    out.guarded(Some(queue_may_expire(at, &base, old.expiry_ms)), |out| {
-                        out.expire_at(old.expiry_ms)
-                    });
+                    out.expire_at(old.expiry_ms);
                 }
             });
             journal.deferred().streams.remove(at);
-            if has_ttl && journal.deferred().acknowledgements.is_some() {
-                journal.deferred().starts.insert(at.clone(), None);
-            }
             *old = OldKey::default();
         }
         let mut changes =
@@ -159,6 +157,7 @@ impl Keyspace {
         changes.retain(|change| {
             let is_due = (change.old.existed || change.new.is_some()) && !self.defer(journal, cause, change);
             journal.deferred().note_acknowledgement(cause, change);
+            journal.observe_consumed(cause, change);
             is_due
         });
         if changes.is_empty() || journal.deferred().in_inherited_job {
@@ -172,9 +171,11 @@ impl Keyspace {
         if cause.repeat == Repeat::Verbatim && has_member_ttls {
             cause.repeat = Repeat::Members;
         }
-        let (mut start, in_script) = (journal.mark(), journal.deferred().in_script);
-        journal.deferred().note_request_id(cause, &changes, start);
-        journal.deferred().note_record_id(cause, &changes[0], start, &self.settings.rules);
+        if cause.repeat != Repeat::Implicit {
+            changes.iter().for_each(|change| self.observe_change(journal.deferred(), change, cause.usage));
+        }
+
+        let start = journal.mark();
         let suspended =
             Vec::from_iter(changes.iter().filter(|change| journal.deferred().ttls.contains(change.at)));
         match cause.repeat {
@@ -199,18 +200,9 @@ impl Keyspace {
                 }
             }
         }
-        let mut conditions =
-            Vec::from_iter(changes.iter().flat_map(|change| cause.conditions(change, in_script)));
-        journal.deferred().note_documents(cause, &changes, &conditions);
-        if cause.repeat == Repeat::Expiry {
-            // Only the last event is conditional. The script would contain the payload of the one before twice.
-            start.events = start.events.max(journal.events.len().saturating_sub(1));
-            if conditions.is_empty() {
-                conditions.extend(self.expiry_condition(journal, &changes[0]));
-            }
-        }
-        conditions.extend(self.field_conditions(cause, &changes[0]));
-        self.end_lost_command(journal, start, &conditions, cause, &changes);
+        let conditions = Vec::from_iter(changes.iter().flat_map(|change| cause.conditions(change)));
+        journal.guard(start, Guard::All, &conditions);
+
         // The command has replaced these TTLs, but the target may skip it, or keep other elements in the key.
         for change in suspended {
             if change.new.is_none() || !journal.deferred().ttls.contains(change.at) {
@@ -306,8 +298,7 @@ impl Keyspace {
                     out.line("PERSIST", &[]);
                 }
                 self.put_queue(&mut out, changed, new);
-                let condition = (until_ms > 0).then(|| queue_may_expire(at, new, until_ms));
-                out.guarded(condition, |out| out.expire_at(until_ms));
+                out.expire_at(until_ms);
             }
             _ if has_ttl => out.resume_ttl(until_ms, until_ms),
             _ => {}
@@ -367,6 +358,7 @@ impl Keyspace {
             return change.writer(journal).line("PEXPIREAT", &Vec::from_iter(words));
         };
         journal.deferred().ttls.insert(change.at.clone());
+        journal.deferred().suspended.insert(change.at.clone(), new_ms);
         if !is_suspended {
             journal.unconditionally(|journal| {
                 self.put_if_missing(&mut change.writer(journal), &record.value, old_ms, SUSPENDED_MS);
@@ -377,34 +369,6 @@ impl Keyspace {
         }
         let times = [old_ms.max(new_ms), SUSPENDED_MS, old_ms].map(|ms| ms.to_string());
         change.writer(journal).script(SUSPEND_TTL, &times.each_ref().map(String::as_bytes));
-    }
-
-    /// The condition of a TTL that is new or shorter. A capture, and a stream with deferred entries, differ at the target anyway.
-    fn expiry_condition(&self, journal: &mut Journal, change: &KeyChange<'_>) -> Option<Condition> {
-        let (old_ms, new_ms) = (change.old.expiry_ms, change.new.map_or(1, Record::expire_at_ms));
-        let value = change.values().1.or(change.values().0)?;
-        let is_earlier = new_ms > 0 && !(1..=new_ms).contains(&old_ms);
-        let differs = self.capture_at(change.at.0, &change.at.1).is_some()
-            || journal.deferred().streams.contains_key(change.at)
-            || change.new.is_none() && matches!(value, Value::Queue(_) | Value::Stream(_));
-        (is_earlier && !differs).then(|| may_expire(change.at, value, old_ms, new_ms))?
-    }
-
-    /// The conditions of a command that makes hash fields expire earlier.
-    fn field_conditions(&self, cause: &Cause<'_>, change: &KeyChange<'_>) -> Vec<Condition> {
-        let (Change::ExpireMembers, (Some(old @ Value::Hash(hash)), new)) =
-            (cause.effects.change, change.values())
-        else {
-            return Vec::new();
-        };
-        let rules = &self.settings.rules;
-        let end_ms = |value: Option<&Value>, field: &[u8]| {
-            value
-                .filter(|value| value.has_member(rules, field))
-                .map_or(0, |value| value.expiry_of(field).unwrap_or(u64::MAX))
-        };
-        let fields = cause.args[2..].iter().filter(|field| end_ms(new, field) < end_ms(Some(old), field));
-        fields.filter_map(|field| Some(field_may_expire(change.at, field, hash.get(rules, field)?))).collect()
     }
 
     fn put_eviction(&self, journal: &mut Journal, change: &KeyChange<'_>) {

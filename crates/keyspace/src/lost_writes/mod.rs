@@ -7,11 +7,12 @@
 //! | module | contents |
 //! |---|---|
 //! | `commands` | the hook that records one command |
-//! | `conditions`, `guard` | what a write has depended on, and the script that checks it |
+//! | `observe`, `infer`, `contents` | the [`Footprint`] of a write: what it has read and written |
+//! | [`replay`] | which writes a replay applies |
+//! | `conditions`, `guard` | the conditions that a client has stated, and the script that checks them |
 //! | `retries` | ONCE requests that the target has executed too |
-//! | `overwrites`, `consumed` | what such a request repeats or reports, although it is skipped |
+//! | `consumed` | the jobs and stream entries that such a request has consumed |
 //! | `additions` | the jobs and stream entries of a write that is skipped |
-//! | `expiry` | the condition of a TTL that ends earlier |
 //! | `keys` | the change of one key and its TTL; locks |
 //! | `strings` | conditional writes, counters and unions |
 //! | `modules` | JSON documents and filters |
@@ -23,42 +24,62 @@ pub(crate) mod checks;
 mod commands;
 mod conditions;
 mod consumed;
-mod expiry;
+mod contents;
 mod filters;
 mod guard;
+mod infer;
 mod keys;
 pub(crate) mod modules;
-mod overwrites;
+mod observe;
 pub(crate) mod queues;
+pub mod replay;
 mod retries;
 mod streams;
 mod strings;
 
+use std::collections::BTreeMap;
+
+use quorate_resp::encode_command;
+
 use crate::entry::apply::{Host, Outcome};
+use crate::psync::translate::KeyWriter;
 use crate::state::deferred_effects::{DbKey, DeferredEffects};
+use crate::state::footprint::{Observation, Role, Usage};
 use crate::state::keyspace::Keyspace;
 use crate::state::psync_journal::{Journal, JournalEvent};
 
 pub use crate::state::deferred_effects::PROGRESS_KEY;
+pub use crate::state::footprint::{Footprint, Source};
 pub use commands::untranslated;
+pub use observe::is_annotation;
 pub use retries::{Replay, replays_request};
 
 /// The most arguments of a command in a script, and the most bytes that a script is given.
 pub(crate) const SCRIPT_ARGS_MAX: usize = 7000;
 pub(crate) const SCRIPT_BYTES_MAX: usize = 8 << 20;
 
-/// The commands that repeat one write or transaction: each in RESP, with its database.
+/// The commands that repeat one write or transaction: each in RESP, with its database. The first may be its [annotation](is_annotation).
 pub type Commands = Vec<(usize, Vec<u8>)>;
+/// The name and the arguments of a command.
+pub type Words = Vec<Vec<u8>>;
 
 /// A keyspace that reports the effects of the entries that it applies.
-pub struct LostWrites(Keyspace);
+pub struct LostWrites {
+    keyspace: Keyspace,
+    /// The running digest and the keyspace version at the fork.
+    fork_digest: u64,
+    fork_version: u64,
+}
 
-/// The length of the journal before each element of a batch.
-struct Boundaries(Vec<usize>);
+/// The numbers of events and of observations before each element of a batch.
+struct Boundaries(Vec<(usize, usize)>);
 
 impl Host for Boundaries {
     fn before(&mut self, _: usize, keyspace: &Keyspace) {
-        self.0.extend(keyspace.observers.journal.as_ref().map(|journal| journal.events.len()));
+        if let Some(Journal { events, deferred: Some(deferred), .. }) = keyspace.observers.journal.as_deref()
+        {
+            self.0.push((events.len(), deferred.observations.len()));
+        }
     }
 }
 
@@ -72,24 +93,47 @@ impl LostWrites {
         journal.deferred =
             Some(DeferredEffects { now_ms, shared_token, has_job_uids, ..DeferredEffects::default() });
         journal.keeps_values = true;
-        Self(keyspace)
+        Self { fork_digest: keyspace.digest(), fork_version: keyspace.version(), keyspace }
     }
 
     /// Applies the next entry, which may have no batch. `None` if it comes from a newer version.
     pub fn apply(&mut self, index: u64, term: u64, batch: Option<&[u8]>) -> Option<Vec<Commands>> {
-        let mut boundaries = Boundaries(Vec::new());
-        match batch.map(|batch| self.0.apply(index, term, batch, &mut boundaries).outcome) {
+        let mut boundaries = Boundaries(vec![(0, 0)]);
+        match batch.map(|batch| self.keyspace.apply(index, term, batch, &mut boundaries).outcome) {
             Some(Outcome::Unsupported) => return None,
             Some(_) => {}
-            None => self.0.apply_blank(index, term),
+            None => self.keyspace.apply_blank(index, term),
         }
-        let deferred = self.0.journal()?.deferred();
+
+        let deferred = self.keyspace.journal()?.deferred();
         deferred.fallbacks.clear();
         deferred.settled_additions = deferred.additions.len();
-        let mut events = std::mem::take(&mut self.0.journal()?.events);
-        let starts = boundaries.0.into_iter().rev().chain([0]);
-        let mut writes = Vec::from_iter(starts.map(|at| commands_of(events.split_off(at.min(events.len())))));
-        writes.retain(|effects| !effects.is_empty());
+        let mut observations = std::mem::take(&mut deferred.observations);
+        let mut events = std::mem::take(&mut self.keyspace.journal()?.events);
+
+        let mut writes = Vec::new();
+        for (event, observation) in boundaries.0.into_iter().rev() {
+            let mut commands = commands_of(events.split_off(event.min(events.len())));
+            let mut footprint =
+                self.keyspace.journal()?.deferred().footprint(&commands, observations.split_off(observation));
+            footprint.role = Role::Effect;
+            // A key that no command has named gets an early net change, on which its later ones build.
+            for key in footprint.keys.values_mut().filter(|key| key.lost_value.is_none()) {
+                key.usage = Usage::Changes;
+            }
+
+            // Its jobs and stream entries follow at the end, and need a write that can be withheld.
+            let may_be_withheld =
+                !footprint.needs.is_empty() || footprint.keys.values().any(|key| key.is_checked);
+            if commands.is_empty() && may_be_withheld && !footprint.additions.is_empty() {
+                let mut bytes = Vec::new();
+                encode_command(&mut bytes, &["PING"]);
+                commands.push((0, bytes));
+            }
+            if !commands.is_empty() {
+                writes.push(self.annotate(footprint, commands));
+            }
+        }
         writes.reverse();
         Some(writes)
     }
@@ -97,11 +141,44 @@ impl LostWrites {
     /// The effects that follow those of all entries.
     #[must_use]
     pub fn finish(mut self) -> Vec<Commands> {
-        self.0.with_journal(|_, journal| journal.deferred().is_finished = true);
-        self.0.put_deferred_if(|_| true);
-        self.0.with_journal(|_, journal| journal.delete_skipped_sets());
-        let events = self.0.observers.journal.take().map(|journal| journal.events).unwrap_or_default();
-        commands_of(events).into_iter().map(|command| vec![command]).collect()
+        self.keyspace.with_journal(|_, journal| {
+            let DeferredEffects { is_finished, suspended, ttls, .. } = journal.deferred();
+            *is_finished = true;
+            suspended.retain(|at, _| !ttls.contains(at));
+        });
+        self.keyspace.put_deferred_if(|_| true);
+
+        let Some(mut journal) = self.keyspace.observers.journal.take() else { return Vec::new() };
+        for ((db, key), expiry_ms) in std::mem::take(&mut journal.deferred().suspended) {
+            KeyWriter { journal: &mut journal, db, key: &key }.resume_ttl(expiry_ms, 0);
+        }
+        journal.delete_skipped_sets();
+
+        let mut needs = BTreeMap::<usize, Vec<Observation>>::new();
+        for observation in std::mem::take(&mut journal.deferred().observations) {
+            if let Observation::Needs { event, .. } = observation {
+                needs.entry(event).or_default().push(observation);
+            }
+        }
+
+        let mut writes = Vec::new();
+        for (event, command) in commands_of(std::mem::take(&mut journal.events)).into_iter().enumerate() {
+            let commands = vec![command];
+            let mut footprint =
+                journal.deferred().footprint(&commands, needs.remove(&event).unwrap_or_default());
+            footprint.mark_net_change();
+            writes.push(self.annotate(footprint, commands));
+        }
+        writes
+    }
+
+    fn annotate(&self, mut footprint: Footprint, commands: Commands) -> Commands {
+        // A region that joins again loads all keys with new versions.
+        footprint.fork_version =
+            self.keyspace.regions().is_none().then_some((self.keyspace.meta.cluster_id, self.fork_version));
+        footprint.source =
+            Some(Source { fork: self.fork_digest, position: (self.keyspace.term(), self.keyspace.index()) });
+        footprint.annotate(commands)
     }
 }
 

@@ -36,7 +36,7 @@ macro_rules! execute {
 pub(crate) use execute;
 
 /// The arguments are an expiry time or 0, which only a new key gets, and a command without its key.
-const EXECUTE: &str = concat!(
+pub(super) const EXECUTE: &str = concat!(
     execute!(),
     "local now, expires = redis.call('TIME'), ARGV[1] ~= '0' and redis.call('EXISTS', KEYS[1]) == 0 \
      if expires and now[1] * 1000 + now[2] / 1000 >= tonumber(ARGV[1]) then return end \

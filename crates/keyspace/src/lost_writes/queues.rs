@@ -21,14 +21,14 @@ use crate::state::psync_journal::Journal;
 
 /// The arguments are the SHA-1 of the old payload, the new payload, and commands. Each command follows the number of its words, and its
 /// addition if that may be among the skipped ones in the second key.
-const REPLACE_OR_MERGE: &[u8] = b"if redis.sha1hex(redis.call('DUMP', KEYS[1]) or '') == ARGV[1] then \
+pub(super) const REPLACE_OR_MERGE: &[u8] = b"if redis.sha1hex(redis.call('DUMP', KEYS[1]) or '') == ARGV[1] then \
     return redis.call('RESTORE', KEYS[1], 0, ARGV[2], 'REPLACE') end \
     local at, failure = 3 while ARGV[at] do local last = at + ARGV[at] + 1 \
     local reply = ARGV[at + 1] ~= '' and redis.call('SISMEMBER', KEYS[2], ARGV[at + 1]) == 1 or redis.pcall(unpack(ARGV, at + 2, last)) \
     if type(reply) == 'table' and reply.err then failure = reply end at = last + 1 end return failure";
 /// The second key has the skipped additions. The arguments are both payloads, the cancelled jobs, and pairs of an addition and
 /// its job's number.
-const MERGE_UNLESS_SKIPPED: &[u8] = b"local jobs = {} for i = 4, #ARGV, 2 do \
+pub(super) const MERGE_UNLESS_SKIPPED: &[u8] = b"local jobs = {} for i = 4, #ARGV, 2 do \
     if redis.call('SISMEMBER', KEYS[2], ARGV[i]) == 1 then jobs[#jobs + 1] = ARGV[i + 1] end end \
     return redis.call('RESTORE', KEYS[1], 0, ARGV[1], 'MERGE', ARGV[2], 'CANCELLED', ARGV[3], 'EXCEPT', table.concat(jobs, ','))";
 /// The most commands that [`REPLACE_OR_MERGE`] is given.
@@ -75,13 +75,7 @@ impl DeferredEffects {
         let added = BTreeSet::from_iter(
             numbers.iter().copied().filter(|number| old.is_none_or(|old| old.job(*number).is_none())),
         );
-        let is_replaced = self.may_be_replaced(change.at);
-        if is_replaced && !added.is_empty() {
-            self.add_unconditional(change.at.0);
-        }
-        let additions = Vec::from_iter(
-            added.iter().filter(|_| !is_replaced).map(|number| (*number, self.add(change.at.0))),
-        );
+        let additions = Vec::from_iter(added.iter().map(|number| (*number, self.add(change.at.0))));
         let changed = self.queues.entry(change.at.clone()).or_insert_with(|| ChangedQueue {
             base: old.cloned(),
             expiry_ms: change.old.expiry_ms,
@@ -130,13 +124,15 @@ impl Keyspace {
         let (start, deferred) = (journal.mark(), journal.deferred());
         let addition =
             job.and_then(|(db, key, number)| deferred.queues.get(&(db, key.into()))?.additions.get(&number));
-        deferred.job_condition = deferred.unless_skipped(addition).map(|condition| (start, condition));
+        let addition = addition.copied();
+        deferred.job_condition = deferred.unless_skipped(&addition).map(|condition| (start, condition));
         deferred.in_inherited_job = job.is_some_and(|(db, key, number)| {
             deferred.queues.get(&(db, key.into())).is_none_or(|changed| {
                 !changed.jobs.contains(&number)
                     && changed.base.as_ref().is_none_or(|base| !base.settings().is_paused)
             })
         });
+        journal.observe_needs(addition);
     }
 
     /// The commands that repeat the change of a queue, without a replay of log entries.
@@ -192,6 +188,11 @@ impl Keyspace {
         let is_exact = out.journal.deferred().is_finished
             && !changed.is_processed
             && changed.jobs.iter().filter_map(|number| new.job(*number)).all(is_plain);
+        let needed = changed
+            .additions
+            .iter()
+            .filter(|(job, _)| new.job(**job).is_some())
+            .map(|(_, addition)| *addition);
         let payload = |queue: Queue| self.payload_of(&Value::Queue(Box::new(queue)));
         if !is_exact && self.level().forks_by_timeline {
             let mut own = new.clone();
@@ -226,6 +227,7 @@ impl Keyspace {
                 before.iter().for_each(|line| out.journal.line(out.db, &line.words()));
                 let cancelled =
                     Vec::from_iter(changed.cancelled.iter().map(u64::to_string)).join(",").into_bytes();
+                out.journal.observe_needs(needed);
                 if optional.0.is_empty() || old.len() + own.len() > SCRIPT_BYTES_MAX {
                     out.line("RESTORE", &[b"0", &own, b"MERGE", &old, b"CANCELLED", &cancelled]);
                 } else {
@@ -251,12 +253,14 @@ impl Keyspace {
             if args.0.iter().map(Vec::len).sum::<usize>().max(old.len()) <= SCRIPT_BYTES_MAX {
                 let skipped = deferred.skipped_key();
                 let keys: &[&[u8]] = if has_optional { &[b"2", out.key, &skipped] } else { &[b"1", out.key] };
+                out.journal.observe_needs(needed);
                 return out
                     .journal
                     .line(out.db, &[&[b"EVAL", REPLACE_OR_MERGE], keys, &args.words()].concat());
             }
         }
         for (line, addition) in lines.iter().zip(additions) {
+            out.journal.observe_needs(addition.copied());
             let condition = out.journal.deferred().unless_skipped(addition);
             out.guarded(condition, |out| out.journal.line(out.db, &line.words()));
         }

@@ -5,10 +5,11 @@ use crate::command::patterns::idempotent_retries::{REPLY_LOST, parse_result};
 use crate::command::{Props, named};
 use crate::entry::batch::Step;
 use crate::state::deferred_effects::{Condition, LostRequest, Mark};
+use crate::state::footprint::Observation;
 use crate::state::keyspace::Keyspace;
 
 /// The arguments are those of ONCERESTORE. For a target that lacks that command, see [`Keyspace::plan_replay`].
-const IS_NEW_REQUEST: &[u8] = b"local reply = redis.pcall('ONCERESTORE', unpack(ARGV)) \
+pub(super) const IS_NEW_REQUEST: &[u8] = b"local reply = redis.pcall('ONCERESTORE', unpack(ARGV)) \
     return (reply == 0 or type(reply) == 'table' and reply.err:find('^OOM')) and reply or true";
 
 /// Continues the last statement of a script, on a node that has loaded a snapshot since the fork.
@@ -96,7 +97,7 @@ impl Keyspace {
     pub(crate) fn begin_lost_request(&mut self, session: u64) -> Option<Mark> {
         let journal = self.journal()?;
         let deferred = journal.deferred.as_mut().filter(|deferred| session <= deferred.shared_token)?;
-        deferred.request = Some(LostRequest { session, first_addition: deferred.additions.len() });
+        deferred.request = Some(LostRequest { first_addition: deferred.additions.len() });
         Some(journal.mark())
     }
 
@@ -104,7 +105,7 @@ impl Keyspace {
     #[cold]
     pub(crate) fn end_lost_request(&mut self, start: Mark, (session, n): (u64, u64), user: u64, hash: u64) {
         self.with_journal(|_, journal| {
-            journal.guard_documents(start);
+            journal.deferred().observations.push(Observation::Request([session, n, hash]));
             journal.deferred().request = None;
             let args = format!("{session} {n} {user:x} {hash:x}").split(' ').map(Into::into).collect();
             journal.guard(

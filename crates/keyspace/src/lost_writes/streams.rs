@@ -28,7 +28,8 @@ const MOVE: &[u8] = b"if position(ARGV[1]) ~= ARGV[2] then return end \
 /// Makes an entry pending. A group that has left the position in the first argument may have acknowledged it, and only updates it.
 const CLAIM: &[u8] = b"if position(ARGV[2]) == ARGV[1] then ARGV[#ARGV + 1] = 'FORCE' end redis.pcall('XCLAIM', KEYS[1], unpack(ARGV, 2))";
 /// Creates a group, unless the target has it.
-const CREATE: &[u8] = b"redis.pcall('XGROUP', 'CREATE', KEYS[1], ARGV[1], ARGV[2], 'ENTRIESREAD', ARGV[3])";
+pub(super) const CREATE: &[u8] =
+    b"redis.pcall('XGROUP', 'CREATE', KEYS[1], ARGV[1], ARGV[2], 'ENTRIESREAD', ARGV[3])";
 
 impl Keyspace {
     /// Writes the commands that turn `old`, if the key existed, into `new`.
@@ -94,8 +95,9 @@ fn put_entries(out: &mut KeyWriter<'_>, old: &Stream, new: &Stream) -> usize {
         let texts = entry.pairs().flat_map(<[_; 2]>::from).collect::<Vec<_>>();
         let words: Vec<&[u8]> = [id.as_bytes()].into_iter().chain(texts.iter().map(|text| &**text)).collect();
         let deferred = out.journal.deferred();
-        let condition =
-            deferred.unless_skipped(deferred.added_entries.get(&at).and_then(|ids| ids.get(&entry.id)));
+        let addition = deferred.added_entries.get(&at).and_then(|ids| ids.get(&entry.id)).copied();
+        let condition = deferred.unless_skipped(&addition);
+        out.journal.observe_needs(addition);
         out.guarded(condition, |out| match fits_script(&words) {
             true => out.script(
                 &script,

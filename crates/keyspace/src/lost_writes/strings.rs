@@ -9,7 +9,7 @@ use crate::command::Change;
 use crate::state::psync_journal::Journal;
 
 /// A key that exists only within one transaction of the replay.
-const SCRATCH_KEY: &[u8] = b"quorate:lost-writes:scratch";
+pub(super) const SCRATCH_KEY: &[u8] = b"quorate:lost-writes:scratch";
 
 pub(super) fn text_of(value: Option<&Value>) -> Option<Vec<u8>> {
     let Value::String(string) = value? else { return None };

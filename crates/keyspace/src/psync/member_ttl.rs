@@ -12,7 +12,7 @@ use crate::state::table::Record;
 
 /// A script that executes its arguments if the server knows the command. An unknown command sent directly would abort the whole
 /// transaction.
-const IF_KNOWN: &[u8] = b"redis.pcall(unpack(ARGV))";
+pub(crate) const IF_KNOWN: &[u8] = b"redis.pcall(unpack(ARGV))";
 /// The most TTLs in one slice of a full sync, and the most members or IDs in one command.
 pub(super) const AT_ONCE: usize = 2048;
 

@@ -282,6 +282,9 @@ impl Keyspace {
                     && regions.follows_merge_rules
         };
         let regions = self.observers.regions.as_mut().filter(is_open).ok_or(NO_GROUP)?;
+        if matches!(regions.core.phase, Phase::Active) {
+            regions.at_removal = Some(Box::new((regions.live.keys.clone(), regions.checkpoint.clone())));
+        }
         regions.core.phase = Phase::Removed { next_void: last.saturating_add(1) };
         regions.discarded.extend(regions.checkpoint.take().into_iter().chain(regions.rebuild.take()));
         regions.discarded.push(crate::state::regions::MergeState {

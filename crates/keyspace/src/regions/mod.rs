@@ -30,7 +30,7 @@ mod plan;
 mod record;
 mod status;
 mod translate;
-mod void;
+pub(crate) mod void;
 
 use quorate_data::error::CommandError;
 use serde::{Deserialize, Serialize};

@@ -122,7 +122,8 @@ impl Keyspace {
             | Note::Request
             | Note::Job(_)
             | Note::Command(..)
-            | Note::Transaction(_) => {}
+            | Note::Transaction(_)
+            | Note::Write { .. } => {}
             Note::Session { token, owner, request } => {
                 if self.is_new_session(token) {
                     self.meta.sessions.begin(token, owner, now_ms);

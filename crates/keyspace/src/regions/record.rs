@@ -5,7 +5,8 @@ use smallvec::SmallVec;
 
 use super::translate::Cause;
 use crate::command::invoke::context::WriteCtx;
-use crate::command::{Change, Command, Flags, KeyFlags, KeySpec, Merge, Region};
+use crate::command::routing::keys_of;
+use crate::command::{Change, Command, Flags, KeyFlags, KeySpec, Merge, Nested, Props, Region};
 use crate::state::key::Key;
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::regions::effect::Effect;
@@ -70,12 +71,36 @@ impl Keyspace {
 
     /// Called before each command of an entry, a transaction or a script.
     #[inline(never)]
-    pub(crate) fn begin_command_in_region(&mut self, command: &'static Command, args: &[&[u8]]) {
+    pub(crate) fn begin_command_in_region(&mut self, command: &'static Command, db: usize, args: &[&[u8]]) {
         let Some((element, placement)) = self.running_element() else { return };
         element.has_read |= command.flags.contains(Flags::READONLY);
         element.is_forwardable |=
             command.is_script() && placement.is_forwardable(placement.scope(command, args));
         self.install_keys_of(command, args);
+
+        // After a read or within a script, a write that changes nothing may decide too.
+        let has_decided = self.regions().is_some_and(|regions| regions.recorder.reads.is_some());
+        let decides = command.flags.contains(Flags::READONLY)
+            || command.has(Props::CHECKS_TOKEN | Props::READS_DATA)
+            || command.effects.change == Change::BoundedIncrement;
+        if command.is_script() {
+            self.note_reads_in_region(db, []);
+        } else if (has_decided || decides) && command.nested != Nested::Once {
+            self.note_reads_in_region(db, keys_of(args));
+        }
+    }
+
+    /// Notes that the running command, script or transaction depends on these keys.
+    pub(crate) fn note_reads_in_region<'a>(&mut self, db: usize, keys: impl IntoIterator<Item = &'a [u8]>) {
+        if self.level().notes_reads
+            && let Some(regions) = &mut self.observers.regions
+        {
+            regions
+                .recorder
+                .reads
+                .get_or_insert_default()
+                .extend(keys.into_iter().map(|key| (db, key.into())));
+        }
     }
 
     /// Called before a transaction with this scope checks its watched keys.
@@ -118,12 +143,17 @@ impl Keyspace {
         if regions.recorder.transaction.1 || !regions.recorder.staged.is_empty() {
             self.record_changes();
         }
-        let ended =
-            self.observers.regions.as_mut().map(|regions| std::mem::take(&mut regions.recorder.transaction));
-        if let Some((count @ 2.., true)) = ended {
-            self.send_note(|_| Note::Transaction(count));
-            self.record_changes();
-        }
+        let Some(regions) = &mut self.observers.regions else { return };
+        let (effects, has_document) = std::mem::take(&mut regions.recorder.transaction);
+        let reads = regions.recorder.reads.take().map(Vec::from_iter);
+
+        let note = match self.level().notes_reads {
+            true if effects > 1 || (effects == 1 && reads.is_some()) => Note::Write { effects, reads },
+            false if effects > 1 && has_document => Note::Transaction(effects),
+            _ => return,
+        };
+        self.send_note(|_| note);
+        self.record_changes();
     }
 
     /// Called after each command or transaction, because one entry may have a pipeline of a megabyte.
@@ -151,6 +181,7 @@ impl Keyspace {
             regions.core.forgotten_session.max(self.meta.sessions.take_last_dropped());
         (regions.recorder.element, regions.recorder.installed, regions.closed_bytes) = Default::default();
         regions.recorder.transaction = (0, false);
+        regions.recorder.reads = None;
         regions.count_bases(&self.databases, entry_bytes);
         if regions.core.open.len()
             >= if regions.follows_merge_rules { OPEN_BYTES_MAX } else { OPEN_BYTES_MAX_BELOW_8 }
@@ -218,6 +249,9 @@ impl Keyspace {
                 &mut recorder.scratch,
                 &mut effects,
             );
+            if let Some(reads) = recorder.reads.as_mut().filter(|_| !effects.is_empty()) {
+                reads.remove(&(key.db, key.key.as_bytes().into()));
+            }
             recorder.transaction.0 += effects.len();
             recorder.transaction.1 |= matches!(cause.translation, Region::Json(_));
             recorder.staged.push((key, effects));

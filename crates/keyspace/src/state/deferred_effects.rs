@@ -6,6 +6,7 @@ use quorate_data::types::queue::Queue;
 use quorate_data::types::stream::StreamId;
 use quorate_data::value::Value;
 
+use super::footprint::{Base, Observation};
 use super::psync_journal::Line;
 
 /// Ends the name of the key in which `quorate replay` records its progress.
@@ -51,17 +52,6 @@ pub(crate) struct Condition {
     pub(crate) args: Vec<Vec<u8>>,
 }
 
-/// A key as it was at the start of the running transaction or script.
-#[derive(Debug, Default)]
-pub(crate) struct StartOfKey {
-    pub(crate) document: Option<Value>,
-    pub(crate) expiry_ms: u64,
-    /// The paths and types that have a check already.
-    pub(crate) checked: BTreeSet<[Vec<u8>; 2]>,
-    /// Whether a position in an array may stand for another element by now.
-    pub(crate) has_moved_elements: bool,
-}
-
 /// A command that is executed although its write is skipped, because other writes need it.
 #[derive(Debug)]
 pub(crate) struct Fallback {
@@ -72,40 +62,13 @@ pub(crate) struct Fallback {
     pub(crate) is_for_retry: bool,
 }
 
-/// Some lost writes, as positions in [`DeferredEffects::additions`].
-#[derive(Debug, Default)]
-pub(crate) struct Writes {
-    /// By ONCE session. 0 stands for the writes that cannot have been retried.
-    pub(crate) first: BTreeMap<u64, usize>,
-    pub(crate) latest: Option<usize>,
-}
-
-/// The lost writes to a key so far.
-#[derive(Debug, Default)]
-pub(crate) struct WrittenKey {
-    pub(crate) all: Writes,
-    /// If one of these is applied, the replay has replaced the value.
-    pub(crate) replacing: Writes,
-    /// These may replace any part of it, such as a range.
-    pub(crate) partial: Writes,
-    pub(crate) members: BTreeMap<Box<[u8]>, WrittenMember>,
-}
-
-/// The lost writes to a member so far.
-#[derive(Debug, Default)]
-pub(crate) struct WrittenMember {
-    pub(crate) replacing: Writes,
-    pub(crate) adding: Writes,
-}
-
 /// A ONCE request that the target may have executed too.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LostRequest {
-    pub(crate) session: u64,
     pub(crate) first_addition: usize,
 }
 
-/// A job, a stream entry or a change of a key that a lost write has added.
+/// A job or a stream entry that a lost write has added.
 #[derive(Debug)]
 pub(crate) struct Addition {
     pub(crate) db: usize,
@@ -143,12 +106,6 @@ pub(crate) struct DeferredEffects {
     pub(crate) in_script: bool,
     /// The running transaction returns data, or stores it in another key.
     pub(crate) has_reads: bool,
-    /// The condition of the running script's effects, from this mark on.
-    pub(crate) request_id: Option<(Mark, Condition)>,
-    /// The values that the running script has taken from counters.
-    pub(crate) counters: BTreeSet<u64>,
-    /// The condition that the target has not used such a value as an ID too, from this mark on.
-    pub(crate) record_id: Option<(Mark, Condition)>,
     /// The condition of the running job's effects.
     pub(crate) job_condition: Option<(Mark, Condition)>,
     pub(crate) additions: Vec<Addition>,
@@ -160,18 +117,16 @@ pub(crate) struct DeferredEffects {
     pub(crate) shared_token: u64,
     /// The condition of each acknowledgement in the running transaction or script, if it has one.
     pub(crate) acknowledgements: Option<Vec<Option<Condition>>>,
-    /// The keys that it has changed. `None` for one that has expired, but whose TTL is still suspended at the target.
-    pub(crate) starts: BTreeMap<DbKey, Option<StartOfKey>>,
-    /// What its JSON writes need of them.
-    pub(crate) start_conditions: Vec<Condition>,
     /// Those of the running log entry.
     pub(crate) fallbacks: Vec<Fallback>,
     /// The one that is running.
     pub(crate) request: Option<LostRequest>,
-    /// Empty unless the target shares a ONCE session.
-    pub(crate) written: BTreeMap<DbKey, WrittenKey>,
-    /// The databases that were flushed or swapped.
-    pub(crate) replaced_dbs: BTreeSet<usize>,
+    /// What the writes of the running log entry have done so far.
+    pub(crate) observations: Vec<Observation>,
+    /// Each key as it was when a lost write first used it.
+    pub(crate) bases: BTreeMap<DbKey, Base>,
+    /// The last expiry time of each key whose TTL was ever suspended. The write that ends a suspension may be withheld.
+    pub(crate) suspended: BTreeMap<DbKey, u64>,
     /// The last ID of each changed stream at the fork.
     pub(crate) shared_ids: BTreeMap<DbKey, StreamId>,
     /// Whether all entries have been applied.

@@ -24,7 +24,7 @@
 //! | `blocked_clients`, `subscribers` | clients blocked on keys; pub/sub subscriber counts |
 //! | `events` | messages, keyspace notifications and invalidations for the node's clients |
 //! | `reports` | the commands that jobs have executed, for statistics and the audit log |
-//! | `psync_journal`, `deferred_effects` | the changes recorded for Redis replicas and for lost-writes files |
+//! | `psync_journal`, `deferred_effects`, `footprint` | the changes recorded for Redis replicas and for lost-writes files |
 //! | `regions` | the state of an active-active region |
 //! | `access`, `evict` | LRU and LFU tracking; eviction |
 //! | `counters`, `hll_cache`, `sizes` | statistics; cached PFCOUNT results; memory estimates |
@@ -50,6 +50,7 @@ pub(crate) mod digest;
 pub(crate) mod due_calls;
 pub(crate) mod events;
 pub(crate) mod evict;
+pub(crate) mod footprint;
 pub(crate) mod fork_retries;
 pub(crate) mod forks;
 pub(crate) mod history;

@@ -294,7 +294,7 @@ fn a_conflicting_void_write_is_skipped_whole() {
 
 #[test]
 fn a_void_transaction_on_a_shared_document_is_not_torn() {
-    for (is_once, newer, expected) in [(false, "o.m", "1"), (true, "o.m", "1"), (true, "m", "2")] {
+    for (is_once, newer, expected) in [(false, "k o.m", "1"), (true, "k o.m", "1"), (true, "other $", "2")] {
         let mut group = Group::new(2);
         group.run(EAST, &format!("{CREATE}; SET n 1"));
         let first = if is_once { format!("ONCE {} 1", group.run(EAST, "ONCE")) } else { "PING".into() };
@@ -302,7 +302,7 @@ fn a_void_transaction_on_a_shared_document_is_not_torn() {
         group.cut(EAST, WEST);
         group.run(EAST, &format!("{first}; INCR n; JSON.SET k n 2; JSON.DEL k o"));
         let file = take_over_from_east(&mut group);
-        group.run(WEST, &format!("JSON.SET k {newer} 1"));
+        group.run(WEST, &format!("JSON.SET {newer} 1"));
         assert_eq!(try_replay(&mut group, &file).is_empty(), expected == "2");
         assert_eq!(
             ["GET n", "JSON.GET k n"].map(|read| group.read(WEST, read).replace('"', "")),

@@ -1,10 +1,11 @@
 //! What regions share beside their keys, and the lost-writes file of a removed region.
 
+use quorate_keyspace::Keyspace;
 use quorate_keyspace::regions::{Change, Request, VoidWrites};
-use quorate_resp::{Decoder, Limits};
 
 use super::group::{Group, assert_same, contents};
 use super::{EAST, WEST};
+use crate::lost_writes::replayer::{Target, Write, decode_file, replay_file};
 
 fn switch_to_west(group: &mut Group) {
     assert_eq!(group.change(EAST, Change::Switch("west".into())), "0");
@@ -86,7 +87,7 @@ fn a_change_of_writers_names_the_jobs_and_captures_that_it_stops() {
 }
 
 /// Removes east, which is cut off, and returns the commands of its lost-writes file.
-pub(super) fn take_over_from_east(group: &mut Group) -> Vec<Vec<Vec<u8>>> {
+pub(crate) fn take_over_from_east(group: &mut Group) -> Vec<Write> {
     group.change(WEST, Change::Takeover(vec!["east".into()]));
     group.pass(500, 100);
     let identity = group.regions[EAST].state().identity();
@@ -99,22 +100,26 @@ pub(super) fn take_over_from_east(group: &mut Group) -> Vec<Vec<Vec<u8>>> {
         writes.extend(void.push(&east.leader.keyspace, changeset, 0));
     }
     writes.extend(void.finish(&east.leader.keyspace));
-    let line = |(_, bytes): (usize, Vec<u8>)| {
-        let mut decoder = Decoder::new(Limits::default());
-        decoder.feed(&bytes);
-        decoder.next().unwrap().unwrap().iter().map(|word| word.to_vec()).collect()
-    };
-    writes.into_iter().flatten().map(line).collect()
+    decode_file(writes)
 }
 
-/// Returns the errors.
-pub(super) fn try_replay(group: &mut Group, lines: &[Vec<Vec<u8>>]) -> Vec<String> {
-    let replies =
-        lines.iter().map(|line| group.run_args(WEST, &Vec::from_iter(line.iter().map(Vec::as_slice))));
-    replies.filter(|reply| reply.starts_with('-')).collect()
+impl Target for Group {
+    fn keyspace(&self) -> &Keyspace {
+        &self.regions[WEST].leader.keyspace
+    }
+
+    fn execute(&mut self, db: usize, line: &[&[u8]]) -> String {
+        assert_eq!(db, 0);
+        self.run_args(WEST, line)
+    }
 }
 
-fn replay(group: &mut Group, lines: &[Vec<Vec<u8>>]) {
+/// Returns the errors and the withheld writes of a default replay.
+pub(super) fn try_replay(group: &mut Group, file: &[Write]) -> Vec<String> {
+    replay_file(file, group, &[false])
+}
+
+fn replay(group: &mut Group, lines: &[Write]) {
     assert_eq!(try_replay(group, lines), [""; 0]);
 }
 
@@ -191,7 +196,8 @@ fn the_replay_skips_a_retried_request_and_adds_the_void_jobs() {
     assert_eq!(["old", "new", "first"].map(|text| jobs.matches(text).count()), [1; 3], "{jobs}");
 }
 
-/// Runs `before` for both regions, `void` in east while it is cut off, and `newer` in west after its takeover. Then it replays the file.
+/// Runs `before` for both regions, `void` in east while it is cut off, and `newer` in west after its takeover. Then it replays the file
+/// with `--overwrite-all`.
 /// An underscore stands for a space within an argument, and TOKEN for the number with which the last reply has begun.
 fn replayed(before: &[&str], void: &[&str], newer: &[&str]) -> Group {
     replayed_with_conflicts(before, void, newer, 0)
@@ -214,7 +220,7 @@ fn replayed_with_conflicts(before: &[&str], void: &[&str], newer: &[&str], count
     run(&mut group, EAST, void);
     let lines = take_over_from_east(&mut group);
     run(&mut group, WEST, newer);
-    let errors = try_replay(&mut group, &lines);
+    let errors = replay_file(&lines, &mut group, &[true]);
     assert!(
         errors.len() == count && errors.iter().all(|error| error.starts_with("-CONFLICT")),
         "{void:?}: {errors:?}"
@@ -298,7 +304,7 @@ fn a_failed_step_does_not_end_the_replay_of_a_request() {
     group.run(EAST, &format!("ONCE {session} 1; HSETEX h EX 900 FIELDS 1 f 1; SADD s a; INCR n"));
     let lines = take_over_from_east(&mut group);
     group.run(WEST, "MSET h 1 s 1");
-    assert!(try_replay(&mut group, &lines).concat().contains("WRONGTYPE"));
+    assert!(replay_file(&lines, &mut group, &[true]).concat().contains("WRONGTYPE"));
     assert_eq!(group.read(WEST, "GET n"), r#""1""#);
 }
 

@@ -67,7 +67,10 @@ impl Keyspace {
     ) -> Executed {
         let Call { db, args, seed, source } = call;
         if self.observers.regions.is_some() {
-            self.begin_command_in_region(command, args);
+            self.begin_command_in_region(command, db, args);
+        }
+        if self.observers.journal.is_some() {
+            self.observe_command(command, db, args);
         }
         let is_entry = matches!(source, Source::Entry { .. });
         let write = match command.handler {

@@ -24,8 +24,6 @@ pub(crate) struct Effects {
     pub(crate) change: Change,
     pub(crate) ends: Ends,
     pub(crate) options: Options,
-    /// The members that it names: the index of the first one's arguments, the number of arguments of each, and the offset of its name.
-    pub(crate) members: Option<(usize, usize, usize)>,
 }
 
 impl Effects {
@@ -57,18 +55,7 @@ impl Effects {
 
     pub(crate) const fn new(psync: Psync, region: Region, lost: Repeat) -> Self {
         let (split, change, ends, options) = (Split::Values, Change::Other, Ends::Back, Options::None);
-        Self {
-            psync,
-            region,
-            merge: Merge::Conditional,
-            lost,
-            split,
-            events: &[],
-            change,
-            ends,
-            options,
-            members: None,
-        }
+        Self { psync, region, merge: Merge::Conditional, lost, split, events: &[], change, ends, options }
     }
 
     /// Redis has the command, and the same line has the same effect there.
@@ -78,10 +65,7 @@ impl Effects {
 
     /// It removes the members that follow its key.
     pub(crate) const fn removal(op: Op) -> Self {
-        Self::verbatim(Region::Writes(2, 1))
-            .merge(Merge::Overwrites)
-            .change(Change::RemoveMembers(op))
-            .members(2, 1, 0)
+        Self::verbatim(Region::Writes(2, 1)).merge(Merge::Overwrites).change(Change::RemoveMembers(op))
     }
 
     const fn filter(psync: Psync, write: FilterWrite) -> Self {
@@ -110,10 +94,6 @@ impl Effects {
     /// See [`Psync::Store`].
     pub(crate) const fn store(events: Events) -> Self {
         Self::VALUE.psync(Psync::Store).events(events)
-    }
-
-    pub(crate) const fn members(self, first: usize, width: usize, name: usize) -> Self {
-        Self { members: Some((first, width, name)), ..self }
     }
 }
 
@@ -303,7 +283,7 @@ pub(crate) enum Repeat {
     Expiry,
     /// By the change of a stream.
     Stream,
-    /// By the same command, if the target has not changed what it overwrites.
+    /// By the same command, which reports a path that matches nothing.
     Json(JsonWrite),
     /// By adding each item that the filter has accepted.
     BloomItems,

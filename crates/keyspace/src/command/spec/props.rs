@@ -102,6 +102,8 @@ bitflags! {
         const ROLLS_BACK = 1 << 45;
         /// Client libraries send it on every connection, and Redis does not know it. `ACL LOG` omits its denial, as that of Redis does.
         const PROBE = 1 << 46;
+        /// It only adds to its key, so the replay of lost writes applies it although the key has changed since the fork.
+        const ADDITIVE = 1 << 47;
     }
 }
 

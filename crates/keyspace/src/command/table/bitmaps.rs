@@ -7,11 +7,8 @@ use crate::command::types::bitmaps;
 const BITMAP: Family = Family::new(Group::Bitmap, categories!(BITMAP), props!(OWN_KEYS_ONLY));
 
 const SET_BITS: Effects = Effects::verbatim(Region::Bits).change(Change::Patch);
-const SET_BIT: Effects = SET_BITS
-    .change(Change::SetBit)
-    .members(2, 2, 0)
-    .events(&[("setbit", NotifyFlags::STRING)])
-    .merge(Merge::Overwrites);
+const SET_BIT: Effects =
+    SET_BITS.change(Change::SetBit).events(&[("setbit", NotifyFlags::STRING)]).merge(Merge::Overwrites);
 const COMBINE: Effects = Effects::derived(&[("set", NotifyFlags::STRING)]).change(Change::Bitwise);
 
 pub(super) static COMMANDS: &[Command] = &[

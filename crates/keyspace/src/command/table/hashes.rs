@@ -5,10 +5,8 @@ use crate::command::types::hashes;
 
 const HASH: Family = Family::new(Group::Hash, categories!(HASH), props!(OWN_KEYS_ONLY));
 
-const SET: Effects = Effects::verbatim(Region::Writes(2, 2))
-    .change(Change::SetFields)
-    .members(2, 2, 0)
-    .merge(Merge::Overwrites);
+const SET: Effects =
+    Effects::verbatim(Region::Writes(2, 2)).change(Change::SetFields).merge(Merge::Overwrites);
 const SET_NEW: Effects =
     SET.region(Region::Members).change(Change::SetFieldIfMissing).merge(Merge::Conditional);
 const INCR: Effects =
@@ -46,11 +44,13 @@ pub(super) static COMMANDS: &[Command] = &[
         .note("The order of a large hash depends only on its contents, and is the same on every node."),
     write(HASH, "hincrby", 4, flags!(WRITE DENYOOM FAST), INCR, hashes::hincrby)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .props(props!(ADDITIVE))
         .since("2.0.0")
         .summary("Adds to the integer in a field of a hash.")
         .arguments(&[key("key", 0), arg("field", "string"), arg("increment", "integer")]),
     write(HASH, "hincrbyfloat", 4, flags!(WRITE DENYOOM FAST), INCR_FLOAT, hashes::hincrbyfloat)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .props(props!(ADDITIVE))
         .since("2.6.0")
         .summary("Adds to the floating point number in a field of a hash.")
         .arguments(&[key("key", 0), arg("field", "string"), arg("increment", "double")]),

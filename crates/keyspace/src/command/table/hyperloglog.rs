@@ -12,6 +12,7 @@ const MERGE: Effects = Effects::derived(&[("pfadd", NotifyFlags::STRING)]).chang
 pub(super) static COMMANDS: &[Command] = &[
     write(HYPERLOGLOG, "pfadd", -2, flags!(WRITE DENYOOM FAST), ADD, hyperloglog::pfadd)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+        .props(props!(ADDITIVE))
         .since("2.8.9")
         .complexity("O(N) in the number of elements named")
         .summary("Adds elements to a HyperLogLog.")

@@ -6,7 +6,7 @@ use crate::command::types::lists;
 const LIST: Family = Family::new(Group::List, categories!(LIST), props!(OWN_KEYS_ONLY));
 
 const EDIT: Effects = Effects::verbatim(Region::List);
-const REMOVE: Effects = EDIT.change(Change::RemoveElements).members(2, 2, 1);
+const REMOVE: Effects = EDIT.change(Change::RemoveElements);
 const INSERT: Effects =
     Effects::verbatim(Region::Verbatim(Op::LInsert)).change(Change::Accumulate).merge(Merge::Combines);
 const PUSH_FRONT: Effects =
@@ -140,8 +140,9 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("num-matches", "integer").after("COUNT").optional(),
             arg("len", "integer").after("MAXLEN").optional(),
         ]),
-    write(LIST, "lpush", -3, flags!(WRITE DENYOOM FAST), PUSH_FRONT.members(2, 1, 0), lists::lpush)
+    write(LIST, "lpush", -3, flags!(WRITE DENYOOM FAST), PUSH_FRONT, lists::lpush)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+        .props(props!(ADDITIVE))
         .complexity("O(1) for each element")
         .summary("Adds elements at the beginning of a list.")
         .arguments(&[key("key", 0), arg("element", "string").multiple()]),
@@ -183,8 +184,9 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("1.2.0")
         .summary("Moves the last element of a list to the beginning of another.")
         .arguments(&[key("source", 0), key("destination", 1)]),
-    write(LIST, "rpush", -3, flags!(WRITE DENYOOM FAST), PUSH_BACK.members(2, 1, 0), lists::rpush)
+    write(LIST, "rpush", -3, flags!(WRITE DENYOOM FAST), PUSH_BACK, lists::rpush)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+        .props(props!(ADDITIVE))
         .complexity("O(1) for each element")
         .summary("Adds elements at the end of a list.")
         .arguments(&[key("key", 0), arg("element", "string").multiple()]),

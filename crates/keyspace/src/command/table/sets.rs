@@ -5,10 +5,9 @@ use crate::command::types::sets;
 
 const SET: Family = Family::new(Group::Set, categories!(SET), props!(OWN_KEYS_ONLY));
 
-const ADD: Effects = Effects::verbatim(Region::Writes(2, 1)).members(2, 1, 0).merge(Merge::Overwrites);
+const ADD: Effects = Effects::verbatim(Region::Writes(2, 1)).merge(Merge::Overwrites);
 const POP: Effects = Effects::new(Psync::Pick, Region::Pick, Repeat::Elements);
-const MOVE: Effects =
-    Effects::MEMBERS.psync(Psync::Verbatim).change(Change::MoveMember).members(3, 1, 0).split(Split::Move);
+const MOVE: Effects = Effects::MEMBERS.psync(Psync::Verbatim).change(Change::MoveMember).split(Split::Move);
 const DIFFERENCE: Effects = Effects::derived(&[("sdiffstore", NotifyFlags::SET)]);
 const INTERSECTION: Effects = Effects::derived(&[("sinterstore", NotifyFlags::SET)]);
 const UNION: Effects = Effects::derived(&[("sunionstore", NotifyFlags::SET)]);
@@ -16,6 +15,7 @@ const UNION: Effects = Effects::derived(&[("sunionstore", NotifyFlags::SET)]);
 pub(super) static COMMANDS: &[Command] = &[
     write(SET, "sadd", -3, flags!(WRITE DENYOOM FAST), ADD, sets::sadd)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+        .props(props!(ADDITIVE))
         .complexity("O(N) in the number of members named")
         .summary("Adds members to a set.")
         .arguments(&[key("key", 0), arg("member", "string").multiple()]),

@@ -6,11 +6,8 @@ use crate::command::types::{blocking, sorted_sets};
 
 const ZSET: Family = Family::new(Group::SortedSet, categories!(SORTEDSET), props!(OWN_KEYS_ONLY));
 
-const ADD: Effects = Effects::MEMBERS
-    .lost(Repeat::Verbatim)
-    .change(Change::SetScores)
-    .members(2, 2, 1)
-    .merge(Merge::Overwrites);
+const ADD: Effects =
+    Effects::MEMBERS.lost(Repeat::Verbatim).change(Change::SetScores).merge(Merge::Overwrites);
 const INCR: Effects =
     ADD.region(Region::Increments(Op::ZIncrBy, 3, 2)).change(Change::Accumulate).merge(Merge::Combines);
 const TAKE: Effects = Effects::new(Psync::Ranks, Region::Ranks, Repeat::Elements);
@@ -139,6 +136,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("destination", 0), arg("numkeys", "integer"), key("key", 1).multiple()]),
     write(ZSET, "zincrby", 4, flags!(WRITE DENYOOM FAST), INCR, sorted_sets::zincrby)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .props(props!(ADDITIVE))
         .since("1.2.0")
         .complexity("O(log(N))")
         .summary("Adds to the score of a member.")

@@ -65,7 +65,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .note("From Redis 8.2."),
     write(STREAM, "xadd", -5, flags!(WRITE DENYOOM FAST), EDIT.change(Change::AddEntry), streams::xadd)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
-        .props(props!(SHARES_LOCKS))
+        .props(props!(ADDITIVE SHARES_LOCKS))
         .since("5.0.0")
         .complexity("O(1) to add, and O(N) in the number of entries trimmed")
         .summary("Adds an entry to a stream.")

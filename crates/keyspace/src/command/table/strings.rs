@@ -30,7 +30,7 @@ const DELETE_IF_EQUAL: Effects = Effects::VALUE.options(Options::Implied("IFEQ")
 pub(super) static COMMANDS: &[Command] = &[
     write(STRING, "append", 3, flags!(WRITE DENYOOM FAST), APPEND, strings::append)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
-        .props(props!(STORES_MUCH))
+        .props(props!(ADDITIVE STORES_MUCH))
         .since("2.0.0")
         .complexity("O(N) in the number of bytes added")
         .summary("Adds bytes to the end of a string.")
@@ -53,10 +53,12 @@ pub(super) static COMMANDS: &[Command] = &[
         ),
     write(STRING, "decr", 2, flags!(WRITE DENYOOM FAST), DECR, strings::decr)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .props(props!(ADDITIVE))
         .summary("Subtracts one from the integer a key holds.")
         .arguments(&[key("key", 0)]),
     write(STRING, "decrby", 3, flags!(WRITE DENYOOM FAST), DECR, strings::decrby)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .props(props!(ADDITIVE))
         .summary("Subtracts from the integer a key holds.")
         .arguments(&[key("key", 0), arg("decrement", "integer")]),
     write(STRING, "delex", -2, flags!(WRITE FAST), DELETE_IF, strings::delex)
@@ -155,14 +157,17 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0), arg("value", "string")]),
     write(STRING, "incr", 2, flags!(WRITE DENYOOM FAST), INCR, strings::incr)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .props(props!(ADDITIVE))
         .summary("Adds one to the integer a key holds.")
         .arguments(&[key("key", 0)]),
     write(STRING, "incrby", 3, flags!(WRITE DENYOOM FAST), INCR_BY, strings::incrby)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .props(props!(ADDITIVE))
         .summary("Adds to the integer a key holds.")
         .arguments(&[key("key", 0), arg("increment", "integer")]),
     write(STRING, "incrbyfloat", 3, flags!(WRITE DENYOOM FAST), INCR_FLOAT, strings::incrbyfloat)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+        .props(props!(ADDITIVE))
         .since("2.6.0")
         .summary("Adds to the number a key holds.")
         .arguments(&[key("key", 0), arg("increment", "double")]),

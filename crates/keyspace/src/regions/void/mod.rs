@@ -1,36 +1,43 @@
 //! Turns the void changesets of a removed region into the commands of a lost-writes file (R160).
 //!
-//! The target has received other writes meanwhile, so a command changes as little as possible. The effects of one millisecond form one
-//! write, which therefore has whole transactions. A ONCE request is a write of its own, which the target skips if it has executed a retry.
+//! The target has received other writes meanwhile, so a command changes as little as possible. Each write has a footprint, to which
+//! [`crate::lost_writes::replay`] applies the same rule as to the writes of a lost timeline.
 
-mod checks;
+mod bases;
 mod expiries;
 mod queues;
-mod scripts;
+pub(crate) mod scripts;
+mod writes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use quorate_data::level::behaviour;
 use quorate_data::small_bytes::SmallBytes;
 use quorate_data::value::Value;
 use quorate_resp::encode_command;
 
+use crate::command::{Region, named};
 use crate::lost_writes::Commands;
+use crate::psync::documents::slices;
 use crate::state::contents::take_whole;
+use crate::state::footprint::{Footprint, Source};
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::regions::Buffers;
 use crate::state::regions::changeset::{Changeset, from_bytes, parse_body};
+use crate::state::regions::documents::names_of;
 use crate::state::regions::effect::{Effect, Op, dump, encode, number};
 use crate::state::regions::marks::Place;
 use crate::state::regions::note::{NOTE_DB, Note};
 use crate::state::regions::run::only_removes;
-use checks::checked_lines;
+use bases::Bases;
 use expiries::{Expiries, Lifetime};
 use queues::VoidQueues;
 use scripts::{
     ADD_ENTRY, EXPIRE, EXPIRE_MEMBER, INCREMENT_MEMBER, Line, REMOVE, REPLACE_ELEMENT, RESTORE_IF_EXPIRED,
-    SET_MEMBER, WRITE, WRITE_CHECKED, Write, as_one_script, fits_script, script,
+    SET_MEMBER, WRITE, WRITE_CHECKED, fits_script, script,
 };
+use writes::Grouping;
 
 /// An expiry time that has passed.
 const LONG_AGO_MS: u64 = 1;
@@ -56,6 +63,9 @@ pub struct VoidWrites {
     /// The number of effects so far.
     count: u64,
     has_config: bool,
+    bases: Bases,
+    /// That of the last changeset.
+    source: Option<Source>,
 }
 
 /// What the void effects have done to a key.
@@ -115,71 +125,62 @@ impl VoidWrites {
     /// The writes of the next changeset that are not older than `since_ms`. `keyspace` is that of the removed region.
     pub fn push(&mut self, keyspace: &Keyspace, changeset: &Changeset, since_ms: u64) -> Vec<Commands> {
         let Some(body) = self.buffers.complete(changeset) else { return Vec::new() };
-        let (mut writes, mut last_ms, origin) = (Vec::<Write>::new(), 0, Arc::default());
-        let mut in_request = false;
-        // For each effect: the number of writes so far, and its position in the last one.
-        let mut starts = Vec::new();
+        let header = &*changeset.header;
         let (config, effects) = parse_body(&body);
-        self.has_config |= !config.is_empty() && changeset.header.closed_ms >= since_ms;
+        self.has_config |= !config.is_empty() && header.closed_ms >= since_ms;
+        let fork = self.source.map_or(changeset.checksum(), |source| source.fork);
+        self.source = Some(Source { fork, position: (0, changeset.number()) });
+
+        let origin = Arc::default();
+        let mut grouping = Grouping::new(behaviour(changeset.level()).notes_reads);
         for (db, key, time_ms, bytes) in effects {
             if db != NOTE_DB {
                 self.count += 1;
-                // A request that has blocked or failed has no end.
-                let before_ms = std::mem::replace(&mut last_ms, time_ms);
-                if before_ms != time_ms && !(in_request && before_ms == 0) {
-                    writes.push(Vec::new());
-                    in_request = false;
-                }
+                let write = grouping.add_effect(time_ms);
                 let effect = Effect { origin: Arc::clone(&origin), time_ms, bytes: SmallBytes::new(bytes) };
-                let lines = if time_ms < since_ms || !effect.is_replayed() {
-                    Vec::new()
-                } else {
-                    self.lines(keyspace, db, key, &effect)
-                };
-                let (count, write) = (writes.len(), writes.last_mut().expect("no effect has the time 0"));
-                starts.push((count, write.len()));
-                write.extend(lines.into_iter().map(|line| (db, line)));
+                if time_ms >= since_ms && effect.is_replayed() {
+                    let at = (db, key.into());
+                    self.bases.note_write(keyspace, &at, header, time_ms);
+                    write.keys.push(at);
+                    write.has_decided |= effect.is_conditional() && !effect.op().is_whole();
+                    write
+                        .lines
+                        .extend(self.lines(keyspace, db, key, &effect).into_iter().map(|line| (db, line)));
+                }
                 continue;
             }
+
             match from_bytes(bytes) {
                 Ok(Note::Job(job)) => self.queues.set_running_job(job),
                 Ok(Note::Command(db, line))
-                    if changeset.header.closed_ms >= since_ms && !self.queues.in_inherited_job =>
+                    if header.closed_ms >= since_ms && !self.queues.in_inherited_job =>
                 {
+                    self.bases.note_read(keyspace, &(db, line[1][..].into()), header);
                     let line =
                         guarded_write(&line, self.old_expiry(keyspace, db, &line[1]), Lifetime::default())
                             .unwrap_or(line);
-                    match writes.last_mut() {
-                        Some(write) => write.push((db, line)),
-                        None => writes.push(vec![(db, line)]),
-                    }
+                    grouping.add_command().lines.push((db, line));
                 }
-                Ok(Note::Transaction(effects)) => {
-                    let own = &starts[starts.len().saturating_sub(effects)..];
-                    let start = own.iter().find(|(count, _)| *count == writes.len()).map(|(_, at)| *at);
-                    if let Some((start, write)) = start.zip(writes.last_mut()) {
-                        let lines = write.split_off(start.min(write.len()));
-                        write.extend(as_one_script(None, lines));
-                    }
-                    starts.clear();
+                Ok(Note::Write { effects, reads }) => {
+                    reads.iter().flatten().for_each(|at| self.bases.note_read(keyspace, at, header));
+                    grouping.end_transaction(effects, reads.as_deref());
                 }
-                Ok(Note::Request) => {
-                    writes.push(Vec::new());
-                    (in_request, last_ms) = (true, 0);
-                }
-                Ok(Note::Session { token, request: Some(request), .. })
-                    if std::mem::take(&mut in_request) =>
-                {
-                    let write = writes.last_mut().expect("the request has begun");
-                    *write = as_one_script(Some((token, &request)), std::mem::take(write));
-                    writes.push(Vec::new());
-                    last_ms = 0;
+                Ok(Note::Request) => grouping.begin_request(),
+                Ok(Note::Session { token, request: Some(request), .. }) => {
+                    grouping.end_request(token, request)
                 }
                 _ => {}
             }
         }
-        let writes = writes.into_iter().filter(|write| !write.is_empty());
-        writes.map(|write| write.iter().map(|(db, line)| encoded(*db, line)).collect()).collect()
+
+        let writes = grouping.writes.into_iter().filter(|write| !write.lines.is_empty());
+        writes.map(|write| self.annotate(keyspace, write.finish())).collect()
+    }
+
+    fn annotate(&self, keyspace: &Keyspace, (mut footprint, commands): (Footprint, Commands)) -> Commands {
+        self.bases.complete(keyspace, &mut footprint);
+        footprint.source = self.source;
+        footprint.annotate(commands)
     }
 
     /// The first argument of the scripts on a key.
@@ -267,13 +268,31 @@ impl VoidWrites {
 
     /// The writes that bring back keys whose TTL was extended, and repeat the changes of job queues.
     #[must_use]
-    pub fn finish(self, keyspace: &Keyspace) -> Vec<Commands> {
+    pub fn finish(mut self, keyspace: &Keyspace) -> Vec<Commands> {
+        let queues = std::mem::take(&mut self.queues).finish(keyspace);
         let restored = self.keys.iter().filter(|(_, changed)| changed.is_restored == Some(true));
         let restores = restored.filter_map(|((db, key), changed)| {
             Some(vec![encoded(*db, &restore_if_expired(keyspace, *db, key, changed.old_ms)?)])
         });
-        restores.chain(self.queues.finish(keyspace)).collect()
+
+        let annotated = restores.chain(queues).map(|commands| {
+            let mut footprint = Footprint::of_encoded(&commands);
+            footprint.mark_net_change();
+            self.annotate(keyspace, (footprint, commands))
+        });
+        annotated.collect()
     }
+}
+
+/// The checks of an effect whose command is `line`, and the commands that repeat it. Only a filter has checks, against false negatives.
+fn checked_lines(effect: &Effect, line: Line) -> (Line, Vec<Line>) {
+    let args = slices(&line);
+    if let (Op::Command, [facts, ..]) = (effect.op(), &effect.parse().1[..])
+        && let Some(Region::Filter(write)) = named(&args).map(|command| command.effects.region)
+    {
+        return write.replay(&args, names_of(facts).iter().map(|word| word.to_vec()).collect());
+    }
+    (Vec::new(), vec![line])
 }
 
 /// The first arguments of a script that changes a part of a key.

@@ -1,14 +1,8 @@
 //! The scripts in the lost-writes file of a removed region.
 
-use std::collections::BTreeSet;
-
-use quorate_data::number::parse_i64;
-
-use crate::command::{Group, lookup, resolve};
 use crate::lost_writes::checks::is_unchanged;
 use crate::lost_writes::modules::execute;
 use crate::lost_writes::{SCRIPT_ARGS_MAX, SCRIPT_BYTES_MAX};
-use crate::psync::documents::slices;
 use crate::state::regions::note::Executed;
 
 /// A script whose first argument is the expiry time that its key had before the void writes, or 0. It sets `is_new` if the key is missing,
@@ -56,9 +50,9 @@ macro_rules! on_member {
 }
 
 /// The further arguments are a command without its key.
-pub(super) const WRITE: &[u8] = on_part!("redis.call(ARGV[4], KEYS[1], unpack(ARGV, 5))");
+pub(crate) const WRITE: &[u8] = on_part!("redis.call(ARGV[4], KEYS[1], unpack(ARGV, 5))");
 /// The same for a JSON document or a filter. The command follows the number of the words of its checks, and those words.
-pub(super) const WRITE_CHECKED: &[u8] = on_part!(
+pub(crate) const WRITE_CHECKED: &[u8] = on_part!(
     is_unchanged!(),
     execute!(),
     "if is_new and is_past(ARGV[2]) then return end \
@@ -73,7 +67,7 @@ pub(super) const REPLACE_ELEMENT: &[u8] = on_key!(
      redis.call('LSET', KEYS[1], found[1], ARGV[3])"
 );
 /// The further arguments are those of XADD. An entry whose ID is taken gets a new one.
-pub(super) const ADD_ENTRY: &[u8] = on_part!(
+pub(crate) const ADD_ENTRY: &[u8] = on_part!(
     "if type(redis.pcall('XADD', KEYS[1], unpack(ARGV, 4))) == 'table' then redis.call('XADD', KEYS[1], '*', unpack(ARGV, 5)) end"
 );
 /// The further arguments are a time, an expiry time or 0, and a command without its key. From that time on the command removes the key,
@@ -92,7 +86,7 @@ pub(super) const EXPIRE: &[u8] = on_key!(
      elseif ARGV[4] == '0' or redis.call('TYPE', KEYS[1]).ok ~= 'string' then redis.call('PEXPIREAT', KEYS[1], ARGV[2], 'GT') end"
 );
 /// The further arguments are an expiry time or 0, and a DUMP payload.
-pub(super) const RESTORE_IF_EXPIRED: &[u8] =
+pub(crate) const RESTORE_IF_EXPIRED: &[u8] =
     on_key!("if has_expired then redis.call('RESTORE', KEYS[1], ARGV[2], ARGV[3], 'ABSTTL') end");
 /// The earlier time is the one that the write has replaced.
 pub(super) const EXPIRE_MEMBER: &[u8] = on_member!(
@@ -111,24 +105,6 @@ pub(super) const INCREMENT_MEMBER: &[u8] = on_member!(
      redis.call(ARGV[7], KEYS[1], unpack(ARGV, 8)) if not ms then expire() end"
 );
 
-/// The end of a script whose start defines `scripts`. The arguments are those of ONCERESTORE or empty, a count, and commands. Each command
-/// follows its database and the number of its words. A command that starts with a number calls that script with its key and its arguments.
-///
-/// If one of the first `count` commands fails, it restores their keys and skips the rest, unless a document was too large to save.
-const RUN_COMMANDS: &str = "if ARGV[1] ~= '' and redis.call('ONCERESTORE', unpack(ARGV, 1, 4)) == 0 then return end \
-    local at, left, room, saved, seen, failure = 6, ARGV[5] + 0, 8 * 2^20, {}, {} \
-    while ARGV[at] do local last, script, key = at + 1 + ARGV[at + 1], scripts[tonumber(ARGV[at + 2]) or 0], ARGV[at + 3] \
-    redis.call('SELECT', ARGV[at]) local undone, can_undo = #saved, left > 0 and room >= 0 \
-    if left > 1 and not seen[ARGV[at] .. ' ' .. key] then seen[ARGV[at] .. ' ' .. key] = true \
-    room = room - (tonumber(redis.pcall('JSON.DEBUG', 'MEMORY', key)) or 0) \
-    if room >= 0 then saved[undone + 1] = {ARGV[at], key, math.max(redis.call('PEXPIRETIME', key), 0), redis.pcall('DUMP', key)} end end \
-    local is_done, reply = pcall(function() if script then return script({key}, {unpack(ARGV, at + 4, last)}) end \
-    redis.call(unpack(ARGV, at + 2, last)) end) \
-    failure = not is_done and type(reply) == 'string' and redis.error_reply(reply) or reply or failure \
-    if failure and can_undo then for i = 1, undone do local db, key, ms, payload = unpack(saved[i]) redis.call('SELECT', db) \
-    if payload then redis.call('RESTORE', key, ms, payload, 'REPLACE', 'ABSTTL') else redis.call('DEL', key) end end \
-    return redis.error_reply(failure.err .. ', so its whole transaction was skipped') end \
-    at, left = last + 1, left - 1 end return failure";
 const SCRIPTS: [&[u8]; 10] = [
     WRITE,
     WRITE_CHECKED,
@@ -146,33 +122,27 @@ pub(super) type Line = Vec<Vec<u8>>;
 /// Commands with their databases.
 pub(super) type Write = Vec<(usize, Line)>;
 
-/// Joins the commands of a transaction, if they fit. They are skipped if one on a JSON document fails, or if the target has executed the
-/// request of that session.
-pub(super) fn as_one_script(request: Option<(u64, &Executed)>, mut write: Write) -> Write {
+/// Joins the commands of a ONCE request, if they fit. They are skipped if the target has executed that request.
+pub(super) fn as_request(session: u64, Executed { n, user, hash, .. }: &Executed, write: Write) -> Write {
     let is_call = |line: &Line, source: &[u8]| line.starts_with(&script(source, b"", [])[..2]);
-    let key_of = |(db, line): &(usize, Line)| (*db, first_key(line));
-    let is_json = |(_, line): &&(usize, Line)| {
-        is_call(line, WRITE_CHECKED)
-            && parse_i64(&line[7]).is_some_and(|checks| {
-                lookup(&line[8 + checks as usize]).is_some_and(|command| command.group == Group::Json)
-            })
-    };
-    let documents = BTreeSet::from_iter(write.iter().filter(is_json).map(key_of));
-    // Each command has one key, so the order of different keys does not matter.
-    write.sort_by_cached_key(|command| !documents.contains(&key_of(command)));
-    let count = write.partition_point(|command| documents.contains(&key_of(command)));
     let used = Vec::from_iter(
         SCRIPTS.into_iter().filter(|source| write.iter().any(|(_, line)| is_call(line, source))),
     );
     let functions = Vec::from_iter(
         used.iter().map(|source| format!("function(KEYS, ARGV) {} end", String::from_utf8_lossy(source))),
     );
-    let source = format!("local scripts = {{{}}} {RUN_COMMANDS}", functions.join(", "));
-    let request = request.map(|(token, Executed { n, user, hash, .. })| {
-        [token.to_string(), n.to_string(), format!("{user:x}"), format!("{hash:x}")]
-    });
-    let head = ["EVAL".into(), source, "0".into()].into_iter().chain(request.unwrap_or_default());
-    let mut all = Line::from_iter(head.chain([count.to_string()]).map(String::into_bytes));
+    let source = format!("local functions = {{{}}}\n{}", functions.join(", "), include_str!("request.lua"));
+
+    let head = [
+        "EVAL".into(),
+        source,
+        "0".into(),
+        session.to_string(),
+        n.to_string(),
+        format!("{user:x}"),
+        format!("{hash:x}"),
+    ];
+    let mut all = Line::from(head.map(String::into_bytes));
     for (db, line) in &write {
         let words = match used.iter().position(|source| is_call(line, source)) {
             Some(at) => [&[(at + 1).to_string().into_bytes()], &line[3..]].concat(),
@@ -181,11 +151,6 @@ pub(super) fn as_one_script(request: Option<(u64, &Executed)>, mut write: Write)
         all.extend([*db, words.len()].map(|number| number.to_string().into_bytes()).into_iter().chain(words));
     }
     if !write.is_empty() && fits_script(&all) { vec![(write[0].0, all)] } else { write }
-}
-
-fn first_key(line: &Line) -> Option<Vec<u8>> {
-    let args = slices(line);
-    Some(line[*resolve(&args).ok()?.key_positions(&args).ok()?.first()?].clone())
 }
 
 pub(super) fn script<'a>(source: &'a [u8], key: &'a [u8], args: impl IntoIterator<Item = &'a [u8]>) -> Line {

@@ -81,6 +81,8 @@ pub struct Regions {
     pub(crate) bases: Bases,
     /// The merge states that the current entry has dropped; not replicated.
     pub(crate) discarded: Vec<MergeState>,
+    /// The live histories and the checkpoint at the end of the membership, for the lost-writes file; not replicated.
+    pub(crate) at_removal: Option<Box<(Histories, Option<MergeState>)>>,
     /// Only for [`Bug::ReplayTearsTransaction`].
     pub(crate) postponed: Vec<(u64, usize, super::key::Key)>,
 }
@@ -292,6 +294,14 @@ impl Regions {
             }
         });
         self.core.open = open;
+    }
+
+    /// The live histories and the checkpoint. `None` in a removed region that has loaded a snapshot since.
+    pub(crate) fn histories_as_member(&self) -> Option<(&Histories, Option<&MergeState>)> {
+        match self.core.phase {
+            Phase::Active => Some((&self.live.keys, self.checkpoint.as_ref())),
+            _ => self.at_removal.as_deref().map(|(live, checkpoint)| (live, checkpoint.as_ref())),
+        }
     }
 
     /// Whether this region loads its first copy. Nothing expires meanwhile.

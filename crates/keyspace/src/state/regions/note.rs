@@ -10,6 +10,7 @@ use quorate_data::varint::{put_bytes, put_varint};
 use serde::{Deserialize, Serialize};
 
 use super::changeset::{from_bytes, to_bytes};
+use crate::state::deferred_effects::DbKey;
 use crate::state::fork_retries::WINDOW;
 use crate::state::once_sessions::BYTES_MAX;
 
@@ -35,6 +36,9 @@ pub(crate) enum Note {
     Command(usize, Vec<Vec<u8>>),
     /// This many effects before it are those of one command, script or transaction that has written a JSON document.
     Transaction(usize),
+    /// From cluster version 9 on, the same for any command, script or transaction. If it has decided on data, `reads` has the keys that
+    /// it has used and not written.
+    Write { effects: usize, reads: Option<Vec<DbKey>> },
 }
 
 /// A ONCE request and its result.

@@ -1,5 +1,7 @@
 //! Collects the keys that a command changes, with their old values, until the command's effects are derived from them.
 
+use std::collections::BTreeSet;
+
 use quorate_data::encodings::EncodingRules;
 use quorate_data::small_bytes::SmallBytes;
 use quorate_data::value::Value;
@@ -10,6 +12,7 @@ use super::history::{KeyId, Lag};
 use super::note::Note;
 use super::run::Stored;
 use super::{Phase, Regions, Target};
+use crate::state::deferred_effects::DbKey;
 use crate::state::key::Key;
 use crate::state::keyspace::Keyspace;
 use crate::state::table::Record;
@@ -53,6 +56,8 @@ pub(crate) struct Recorder {
     pub(crate) element: Element,
     /// The number of its effects so far, and whether it has written a JSON document.
     pub(crate) transaction: (usize, bool),
+    /// The `reads` of its [`Note::Write`].
+    pub(crate) reads: Option<BTreeSet<DbKey>>,
     pub(crate) scratch: Vec<u8>,
 }
 

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_env::{Disk, Op};
-use quorate_keyspace::lost_writes::Commands;
+use quorate_keyspace::lost_writes::{Commands, is_annotation};
 use quorate_resp::encode_command;
 
 /// How much is written at once.
@@ -41,7 +41,10 @@ impl<'a> CommandFile<'a> {
         writes: Vec<Commands>,
         in_transactions: bool,
     ) -> io::Result<()> {
-        for commands in writes {
+        for mut commands in writes {
+            if is_annotation(&commands[0].1) {
+                self.buffer.extend(commands.remove(0).1);
+            }
             let is_transaction = (in_transactions || commands.len() > 1)
                 && commands.len() <= TRANSACTION_COMMANDS_MAX
                 && commands.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() <= TRANSACTION_BYTES_MAX;

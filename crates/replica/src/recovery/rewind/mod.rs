@@ -1,6 +1,6 @@
 //! Rewinds the data directory of a fenced node to the last entry that it shares with a later timeline (R160).
 //!
-//! The writes after that entry are lost. They are saved first, as commands for `redis-cli --pipe` and as a [copy](super::dropped) of the
+//! The writes after that entry are lost. They are saved first, as commands for `quorate replay` and as a [copy](super::dropped) of the
 //! files (R196). Every step can be repeated after a crash.
 //!
 //! `lost_writes` finds the effects of the lost entries, and `command_file` writes them.

@@ -7,6 +7,7 @@ use std::io::Read;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
+use quorate_keyspace::lost_writes::Footprint;
 use quorate_resp::{Decoder, Limits};
 use xxhash_rust::xxh3::Xxh3;
 
@@ -24,6 +25,7 @@ pub(super) struct Write {
     /// The database of the first command.
     db: Vec<u8>,
     pub(super) commands: Vec<Line>,
+    pub(super) footprint: Footprint,
 }
 
 impl Write {
@@ -93,10 +95,26 @@ impl<'a> Writes<'a> {
     }
 
     fn read_write(&mut self) -> anyhow::Result<Option<Write>> {
-        let mut write = Write { number: self.count + 1, bytes: 0, db: self.db.clone(), commands: Vec::new() };
+        let mut write = Write {
+            number: self.count + 1,
+            bytes: 0,
+            db: self.db.clone(),
+            commands: Vec::new(),
+            footprint: Footprint::default(),
+        };
+        let mut annotation = None;
         let mut in_transaction = false;
         while let Some(line) = self.read_line()? {
-            match &Vec::from_iter(line.iter().map(|word| &word[..]))[..] {
+            let words = Vec::from_iter(line.iter().map(|word| &word[..]));
+            if !in_transaction
+                && let Some(footprint) =
+                    Footprint::from_annotation(&words).ok().context("an annotation is damaged")?
+            {
+                ensure!(annotation.replace(footprint).is_none(), "an annotation lacks its write");
+                continue;
+            }
+
+            match &words[..] {
                 [b"MULTI"] if !in_transaction => in_transaction = true,
                 [b"EXEC"] if in_transaction => in_transaction = false,
                 [b"MULTI" | b"EXEC"] => bail!("MULTI and EXEC do not alternate"),
@@ -113,11 +131,14 @@ impl<'a> Writes<'a> {
                 }
             }
             if !in_transaction {
+                let db = str::from_utf8(&write.db)?.parse().context("SELECT names no database")?;
+                write.footprint = annotation.unwrap_or_else(|| Footprint::infer(db, &write.commands));
                 self.count += 1;
                 return Ok(Some(write));
             }
         }
         ensure!(!in_transaction, "it ends within a transaction");
+        ensure!(annotation.is_none(), "it ends before the write of an annotation");
         Ok(None)
     }
 

@@ -1,21 +1,24 @@
-//! `quorate replay`: applies each write of a lost-writes file once, and reports those that fail (R196).
+//! `quorate replay`: applies each write of a lost-writes file once, and reports those that it withholds or that fail (R196).
 //!
-//! `file` reads the writes, and `target` applies a batch of them together with the progress.
+//! `choice` finds the file, `file` reads its writes, and `target` applies a batch of them together with the progress. The [`Planner`]
+//! decides on each write.
 
+mod choice;
 mod file;
 mod target;
 
 use std::io::{self, Write as _};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Args;
 use quorate_client::login::LoginOptions;
+use quorate_keyspace::lost_writes::replay::{Options, Planner};
 
 use file::Writes;
-use target::Target;
+use target::{Link, Target};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The limits of a batch of several writes.
@@ -24,11 +27,14 @@ const BATCH_BYTES: usize = 1 << 20;
 
 /// Apply the writes of a lost-writes file to a cluster.
 ///
-/// If the replay stops, run the same command again: it applies no write twice. Exits with 1 if it stops, or if a write fails.
+/// A write applies if the cluster has not changed its keys since the fork, or if it only adds to them. Any other write is withheld, and
+/// is listed with both values. If the replay stops, run the same command again: it applies no write twice. Exits with 1 if it stops, or
+/// if a write fails or is withheld.
 #[derive(Debug, Args)]
 pub(crate) struct Replay {
-    /// The file, such as lost-writes-1.resp in a node's data directory
-    file: PathBuf,
+    /// The files of one or more nodes, such as lost-writes-1.resp, or directories with them. The most complete file is replayed
+    #[arg(required = true, value_name = "FILE")]
+    files: Vec<PathBuf>,
 
     /// Address of any node of the cluster; below cluster version 8, of the leader
     #[arg(long, value_name = "HOST:PORT|URL", default_value = "127.0.0.1:6379")]
@@ -42,7 +48,15 @@ pub(crate) struct Replay {
     #[arg(long, value_name = "NUMBER,...", value_delimiter = ',')]
     skip: Vec<u64>,
 
-    /// Prepend this to the name of the key that records the progress
+    /// Apply the writes with these numbers although they would be withheld. This can destroy newer writes
+    #[arg(long, value_name = "NUMBER,...", value_delimiter = ',')]
+    overwrite: Vec<u64>,
+
+    /// The same for all writes. Users and settings that have changed are never overwritten
+    #[arg(long)]
+    overwrite_all: bool,
+
+    /// Prepend this to the names of the keys that record the progress
     #[arg(long, value_name = "PREFIX", default_value = "")]
     key_prefix: String,
 
@@ -55,58 +69,94 @@ pub(crate) struct Replay {
 }
 
 pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
+    let file = choice::most_complete(&command.files)?;
+    let mut planner = Planner::new(Options {
+        key_prefix: command.key_prefix.clone(),
+        skip: command.skip.iter().copied().collect(),
+        overwrite: command.overwrite.iter().copied().collect(),
+        overwrites_all: command.overwrite_all,
+    });
+
     // The first pass refuses a damaged file before anything is applied.
-    let mut writes = Writes::open(&command.file)?;
+    let mut writes = Writes::open(&file)?;
     while let Some(write) = writes.next()? {
+        planner.scan(write.number, &write.footprint);
         if command.list {
             writeln!(io::stdout(), "{write:#}")?;
         }
     }
     let total = writes.count();
-    if let Some(number) = command.skip.iter().find(|number| !(1..=total).contains(number)) {
-        bail!("--skip {number}: the file has the writes 1 to {total}");
+    for (option, numbers) in [("--skip", &command.skip), ("--overwrite", &command.overwrite)] {
+        if let Some(number) = numbers.iter().find(|number| !(1..=total).contains(number)) {
+            bail!("{option} {number}: the file has the writes 1 to {total}");
+        }
     }
     if command.list {
         return Ok(ExitCode::SUCCESS);
     }
+
     let (addr, login) = command.login.resolve("--addr", &command.addr)?;
     let client =
         login.open(&addr, REPLY_TIMEOUT).with_context(|| format!("the node {addr} is unreachable"))?;
-    let mut target = Target::open(client, &command.key_prefix, total, &writes.digest())?;
-    target.renames.clone_from(&command.rename_command);
+    let link = Link { client, renames: command.rename_command.clone() };
+    let mut target = Target::open(link, planner, &command.key_prefix, total, &writes.digest())?;
     let earlier = target.progress();
     if earlier.done > 0 {
         writeln!(io::stdout(), "an earlier run has stopped after write {} of {total}", earlier.done)?;
     }
-    apply_rest(command, &mut target).context("the replay has stopped, and continues if you run it again")?;
-    let failed = target.progress().failed;
-    writeln!(io::stdout(), "the replay is complete: {failed} of {total} writes have failed or need a check")?;
-    Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    apply_rest(&file, &command.skip, &mut target)
+        .context("the replay has stopped, and continues if you run it again")?;
+
+    let withheld = target.planner.withheld_count() as u64;
+    let open = target.progress().failed + withheld;
+    writeln!(io::stdout(), "the replay is complete: {open} of {total} writes have failed or need a check")?;
+    if withheld > 0 {
+        writeln!(
+            io::stdout(),
+            "withheld writes: {withheld}. Run the replay again with --overwrite NUMBER to apply one, or with --skip NUMBER to drop it"
+        )?;
+    }
+    Ok(if open == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn apply_rest(command: &Replay, target: &mut Target) -> anyhow::Result<()> {
-    let (mut writes, earlier) = (Writes::open(&command.file)?, target.progress());
-    let (mut batch, mut bytes, mut is_closed, mut unknown) = (Vec::new(), 0, false, 0);
-    while let Some(write) = writes.next()? {
-        let is_skipped = command.skip.contains(&write.number);
-        if write.number <= earlier.done {
-            if write.number > earlier.reported && !is_skipped {
-                unknown += 1;
-                writeln!(io::stdout(), "{write}\n  unknown: it was executed, but its reply was lost")?;
-            }
-            if write.number == earlier.done {
-                target.confirm(unknown)?;
-            }
-        } else if !is_skipped {
-            let is_alone = target.needs_own_batch(&write);
-            let is_full = batch.len() == BATCH_WRITES || bytes + write.bytes > BATCH_BYTES;
-            if !batch.is_empty() && (is_closed || is_alone || is_full) {
-                target.apply(&std::mem::take(&mut batch), write.number - 1)?;
-                bytes = 0;
-            }
-            (bytes, is_closed) = (bytes + write.bytes, is_alone);
-            batch.push(write);
+/// Reports the writes of an earlier run whose reply was lost.
+fn report_unknown(file: &Path, skip: &[u64], target: &mut Target) -> anyhow::Result<()> {
+    let earlier = target.progress();
+    let mut writes = Writes::open(file)?;
+    let mut unknown = 0;
+    while let Some(write) =
+        writes.next()?.filter(|write| write.number <= earlier.done && earlier.reported < earlier.done)
+    {
+        let was_sent =
+            !skip.contains(&write.number) && !target.planner.is_pending(write.number, &write.footprint);
+        if write.number > earlier.reported && was_sent {
+            unknown += 1;
+            writeln!(io::stdout(), "{write}\n  unknown: it was executed, but its reply was lost")?;
         }
     }
-    if earlier.done < writes.count() { target.apply(&batch, writes.count()) } else { Ok(()) }
+    target.confirm(unknown)
+}
+
+fn apply_rest(file: &Path, skip: &[u64], target: &mut Target) -> anyhow::Result<()> {
+    report_unknown(file, skip, target)?;
+
+    let mut writes = Writes::open(file)?;
+    let (mut batch, mut bytes, mut is_closed) = (Vec::new(), 0, false);
+    while let Some(write) = writes.next()? {
+        if !target.planner.is_pending(write.number, &write.footprint) {
+            continue;
+        }
+        let is_alone = target.needs_own_batch(&write);
+        let is_full = batch.len() == BATCH_WRITES || bytes + write.bytes > BATCH_BYTES;
+        if is_closed || is_alone || is_full {
+            target.apply(&std::mem::take(&mut batch))?;
+            bytes = 0;
+        }
+        bytes += write.bytes;
+        is_closed = is_alone;
+        batch.push(write);
+    }
+    target.apply(&batch)?;
+
+    if target.planner.withheld_count() == 0 { target.delete_state() } else { Ok(()) }
 }

@@ -4,6 +4,7 @@ use std::io::{self, Write as _};
 
 use anyhow::{Context, bail, ensure};
 use quorate_client::{Client, admin};
+use quorate_keyspace::lost_writes::replay::{Connection, Decision, Plan, Planner};
 use quorate_keyspace::lost_writes::{PROGRESS_KEY, replays_request};
 use quorate_resp::Value;
 
@@ -11,13 +12,13 @@ use super::file::{Line, Write};
 
 /// A larger write is a single command that may not fit into a transaction.
 const TRANSACTION_BYTES_MAX: usize = 500 << 20;
-/// How often a transaction is sent if it is aborted although the progress is unchanged.
+/// How often a transaction is sent if it is aborted although no key is found changed.
 const ATTEMPTS_MAX: usize = 20;
 
 /// The numbers in the progress key.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Progress {
-    /// The last write that was executed or left out.
+    /// The last write that was executed, withheld or left out.
     pub(super) done: u64,
     /// The last write whose errors were printed.
     pub(super) reported: u64,
@@ -25,11 +26,39 @@ pub(super) struct Progress {
     pub(super) failed: u64,
 }
 
-/// The cluster that receives the writes.
-pub(super) struct Target {
-    client: Client,
+/// The connection to the cluster.
+pub(super) struct Link {
+    pub(super) client: Client,
     /// Old and new names of commands, in turn.
     pub(super) renames: Vec<String>,
+}
+
+impl Connection for Link {
+    fn send(&mut self, mut commands: Vec<Line>) -> io::Result<Vec<Value>> {
+        for words in &mut commands {
+            if let Some(pair) =
+                self.renames.chunks(2).find(|pair| pair[0].as_bytes().eq_ignore_ascii_case(&words[0]))
+            {
+                words[0] = pair[1].clone().into();
+            }
+        }
+        self.client.pipeline(commands)
+    }
+}
+
+/// What has become of a transaction.
+enum Outcome<'a> {
+    /// With the errors of its writes.
+    Executed(Vec<(&'a Write, String)>),
+    /// A watched key has changed, or there was a failover.
+    Aborted,
+    Refused(String),
+}
+
+/// The cluster that receives the writes.
+pub(super) struct Target {
+    link: Link,
+    pub(super) planner: Planner,
     key: String,
     /// Ends the value of the key, and identifies the file.
     suffix: String,
@@ -56,23 +85,35 @@ fn is_final(why: &str) -> bool {
 }
 
 impl Target {
-    pub(super) fn open(mut client: Client, prefix: &str, total: u64, digest: &str) -> anyhow::Result<Self> {
+    pub(super) fn open(
+        mut link: Link,
+        planner: Planner,
+        prefix: &str,
+        total: u64,
+        digest: &str,
+    ) -> anyhow::Result<Self> {
+        let client = &mut link.client;
         // Without the permission for ACL SETUSER, the scripts of the file cannot recognize retried requests.
         client.expect(&["MULTI"])?;
         if let Some(why) = client.call(&["ACL", "SETUSER", "default"])?.as_error() {
             ensure!(!why.starts_with("NOPERM"), "the replay needs a user with all permissions: {why}");
         }
         client.expect(&["DISCARD"])?;
-        let version = admin::cluster_version(&mut client);
+        let version = admin::cluster_version(client);
         let mut target = Self {
-            client,
-            renames: Vec::new(),
+            link,
+            planner,
             key: format!("{prefix}{PROGRESS_KEY}"),
             suffix: format!(" of {total} writes, checksum {digest}"),
             progress: Progress::default(),
             records_requests_late: version.is_none_or(|version| version < 8),
         };
         target.progress = target.watch_progress()?;
+        if target.progress.done == 0 {
+            // The replay of another file may have left it.
+            target.delete_state()?;
+        }
+        target.planner.resume(&mut target.link, target.progress.done)?;
         Ok(target)
     }
 
@@ -80,69 +121,103 @@ impl Target {
         self.progress
     }
 
-    /// ACL and CONFIG decide whether the cluster accepts the writes after them.
     pub(super) fn needs_own_batch(&self, write: &Write) -> bool {
+        let is_request = |line: &Line| replays_request(&Vec::from_iter(line.iter().map(Vec::as_slice)));
         is_sent_as_it_is(write)
-            || write.commands.iter().any(|line| {
-                [&b"ACL"[..], b"CONFIG"].iter().any(|name| line[0].eq_ignore_ascii_case(name))
-                    || self.records_requests_late
-                        && replays_request(&Vec::from_iter(line.iter().map(Vec::as_slice)))
-            })
+            || write.footprint.needs_own_batch()
+            || (self.records_requests_late && write.commands.iter().any(is_request))
     }
 
-    /// Applies a batch, prints its errors, and advances the progress to the write `last`.
-    pub(super) fn apply(&mut self, batch: &[Write], last: u64) -> anyhow::Result<()> {
-        let next = Progress { done: last, ..self.progress };
-        let (lines, is_recorded) = match batch {
-            [write] if is_sent_as_it_is(write) => {
-                let mut lines = Vec::from_iter(write.lines().map(|line| (Some(write), line)));
-                if write.is_once_transaction() {
-                    lines.insert(1, own(&["MULTI"]));
-                    lines.push(own(&["EXEC"]));
+    /// Applies a batch, prints its withheld writes and its errors, and advances the progress.
+    pub(super) fn apply(&mut self, batch: &[Write]) -> anyhow::Result<()> {
+        let Some(last) = batch.last() else { return Ok(()) };
+        let next = Progress { done: last.number.max(self.progress.done), ..self.progress };
+        let footprints = Vec::from_iter(batch.iter().map(|write| (write.number, &write.footprint)));
+
+        let mut attempts = 0;
+        let (plan, errors, is_recorded) = loop {
+            self.check_progress()?;
+            let changed = self.planner.changed_count();
+            let plan = self
+                .planner
+                .plan(&mut self.link, &footprints)
+                .map_err(|error| refusal(None, &error.to_string()))?;
+            attempts += usize::from(self.planner.changed_count() == changed);
+
+            let is_bare = is_sent_as_it_is(last) && plan.decisions == [Decision::Apply];
+            let lines = if is_bare { bare_lines(last) } else { self.transaction(batch, &plan, next) };
+            match (self.send(lines)?, batch) {
+                (Outcome::Executed(errors), _) => break (plan, errors, !is_bare),
+                (Outcome::Aborted, _) => ensure!(
+                    attempts < ATTEMPTS_MAX,
+                    "other clients keep aborting the transaction of write {}",
+                    last.number
+                ),
+                (Outcome::Refused(why), [write]) if is_final(&why) => {
+                    break (plan, vec![(write, why)], false);
                 }
-                (lines, false)
+                (Outcome::Refused(why), _) if is_final(&why) => {
+                    let (first, second) = batch.split_at(batch.len() / 2);
+                    self.apply(first)?;
+                    return self.apply(second);
+                }
+                (Outcome::Refused(why), _) => {
+                    return Err(refusal(Some(last).filter(|_| batch.len() == 1), &why));
+                }
             }
-            _ => (self.transaction(batch, next), true),
         };
-        let (errors, is_recorded) = match (self.send(lines)?, batch) {
-            (Ok(errors), _) => (errors, is_recorded),
-            (Err(why), [write]) if is_final(&why) => (vec![(write, why)], false),
-            (Err(why), [_, _, ..]) if is_final(&why) => {
-                let (first, second) = batch.split_at(batch.len() / 2);
-                self.apply(first, second[0].number - 1)?;
-                return self.apply(second, last);
-            }
-            (Err(why), [write]) => return Err(refusal(Some(write), &why)),
-            (Err(why), _) => return Err(refusal(None, &why)),
-        };
+        self.planner.commit(&footprints, &plan);
+
+        let failed = next.failed + report(batch, &plan, &errors)?;
         if is_recorded {
             self.progress = next;
         }
-        let mut failed = 0;
-        for of_write in errors.chunk_by(|a, b| a.0.number == b.0.number) {
-            failed += 1;
-            writeln!(io::stdout(), "{}", of_write[0].0)?;
-            of_write.iter().try_for_each(|(_, why)| writeln!(io::stdout(), "  failed: {why}"))?;
-        }
-        self.record(Progress { done: last, reported: last, failed: next.failed + failed })
+        // A stamp is valid only within the transaction of its write, so `plan.after` is not made up for.
+        self.record(
+            Progress { reported: next.done, failed, ..next },
+            if is_recorded { Vec::new() } else { plan.before },
+        )
     }
 
     /// Records that the writes of an earlier run were reported, `unknown` of them without a result.
     pub(super) fn confirm(&mut self, unknown: u64) -> anyhow::Result<()> {
         let Progress { done, failed, .. } = self.progress;
-        self.record(Progress { done, reported: done, failed: failed + unknown })
+        self.record(Progress { done, reported: done, failed: failed + unknown }, Vec::new())
     }
 
-    fn record(&mut self, next: Progress) -> anyhow::Result<()> {
-        if next != self.progress {
-            self.send(self.transaction(&[], next))?.map_err(|why| refusal(None, &why))?;
-            self.progress = next;
+    /// Deletes the planner's keys, if there are any.
+    pub(super) fn delete_state(&mut self) -> anyhow::Result<()> {
+        let [exists, delete] =
+            ["EXISTS", "DEL"].map(|name| [vec![name.into()], self.planner.state_keys()].concat());
+        if self.link.send(vec![exists])? == [Value::Int(0)] {
+            Ok(())
+        } else {
+            self.record(self.progress, vec![delete])
         }
-        Ok(())
+    }
+
+    /// Stores the progress together with further commands.
+    fn record(&mut self, next: Progress, before: Vec<Line>) -> anyhow::Result<()> {
+        if next == self.progress && before.is_empty() {
+            return Ok(());
+        }
+        let plan = Plan { before, ..Plan::default() };
+        for _ in 0..ATTEMPTS_MAX {
+            self.check_progress()?;
+            match self.send(self.transaction(&[], &plan, next))? {
+                Outcome::Aborted => {}
+                Outcome::Refused(why) => return Err(refusal(None, &why)),
+                Outcome::Executed(_) => {
+                    self.progress = next;
+                    return Ok(());
+                }
+            }
+        }
+        bail!("another client keeps writing the key {}", self.key)
     }
 
     /// The progress comes first, because a write may revoke the permission for it. It comes last too, because a write may delete it.
-    fn transaction<'a>(&self, batch: &'a [Write], progress: Progress) -> Lines<'a> {
+    fn transaction<'a>(&self, batch: &'a [Write], plan: &Plan, progress: Progress) -> Lines<'a> {
         let set = own(&["SET", &self.key, &self.value_of(progress)]);
         let mut lines = vec![own(&["MULTI"]), set.clone()];
         let mut words = batch.iter().flat_map(|write| write.commands.iter().flatten());
@@ -150,44 +225,39 @@ impl Target {
             // The key would stay in another database.
             lines.push(own(&["DEL", &self.key]));
         }
-        lines.extend(batch.iter().flat_map(|write| write.lines().map(move |line| (Some(write), line))));
-        lines.extend([own(&["SELECT", "0"]), set, own(&["EXEC"])]);
+        lines.extend(plan.before.iter().map(|line| (None, line.clone())));
+
+        for (write, decision) in batch.iter().zip(&plan.decisions) {
+            lines.extend(write.lines().filter(|line| decision.sends(line)).map(|line| (Some(write), line)));
+        }
+
+        lines.push(own(&["SELECT", "0"]));
+        lines.extend(plan.after.iter().map(|line| (None, line.clone())));
+        lines.extend([set, own(&["EXEC"])]);
         lines
     }
 
-    /// Returns the errors of the writes, or the error that is the last reply.
-    fn send<'a>(&mut self, lines: Lines<'a>) -> anyhow::Result<Result<Vec<(&'a Write, String)>, String>> {
+    fn send<'a>(&mut self, lines: Lines<'a>) -> anyhow::Result<Outcome<'a>> {
         let (owners, lines): (Vec<_>, Vec<_>) = lines.into_iter().unzip();
-        for _ in 0..ATTEMPTS_MAX {
-            self.check_progress()?;
-            let renamed = lines.iter().map(|line| {
-                let mut words = Vec::from_iter(line.iter().map(Vec::as_slice));
-                let pair =
-                    self.renames.chunks(2).find(|pair| pair[0].as_bytes().eq_ignore_ascii_case(words[0]));
-                words[0] = pair.map_or(words[0], |pair| pair[1].as_bytes());
-                words
-            });
-            let mut replies = self.client.pipeline(renamed)?;
-            let last = replies.pop().context("nothing was sent")?;
-            if let Some((owner, why)) =
-                owners.iter().zip(&replies).find_map(|(owner, reply)| Some((*owner, reply.as_error()?)))
-            {
-                return Err(refusal(owner, why));
-            }
-            match last {
-                // A failover can abort a transaction although its key is unchanged.
-                Value::NullArray => {}
-                Value::Error(why) => return Ok(Err(why)),
-                _ => {
-                    let results = last.as_array().unwrap_or_default().iter().rev();
-                    let errors = owners.iter().rev().skip(1).zip(results);
-                    let errors =
-                        errors.filter_map(|(owner, result)| Some(((*owner)?, result.as_error()?.to_owned())));
-                    return Ok(Ok(Vec::from_iter(errors).into_iter().rev().collect()));
-                }
-            }
+        let mut replies = self.link.send(lines)?;
+        let last = replies.pop().context("nothing was sent")?;
+        if let Some((owner, why)) =
+            owners.iter().zip(&replies).find_map(|(owner, reply)| Some((*owner, reply.as_error()?)))
+        {
+            return Err(refusal(owner, why));
         }
-        bail!("another client keeps writing the key {}", self.key)
+
+        Ok(match last {
+            Value::NullArray => Outcome::Aborted,
+            Value::Error(why) => Outcome::Refused(why),
+            _ => {
+                let results = last.as_array().unwrap_or_default().iter().rev();
+                let errors = owners.iter().rev().skip(1).zip(results);
+                let errors =
+                    errors.filter_map(|(owner, result)| Some(((*owner)?, result.as_error()?.to_owned())));
+                Outcome::Executed(Vec::from_iter(errors).into_iter().rev().collect())
+            }
+        })
     }
 
     /// Watches the key, and fails unless it has the progress of this run.
@@ -210,9 +280,9 @@ impl Target {
     /// Reads the progress. The next transaction aborts if another replay changes it.
     fn watch_progress(&mut self) -> anyhow::Result<Progress> {
         let key = self.key.as_str();
-        self.client.expect(&["SELECT", "0"])?;
-        self.client.expect(&["WATCH", key])?;
-        let value = self.client.expect(&["GET", key])?;
+        self.link.client.expect(&["SELECT", "0"])?;
+        self.link.client.expect(&["WATCH", key])?;
+        let value = self.link.client.expect(&["GET", key])?;
         let Some(text) = value.as_bytes().map(String::from_utf8_lossy) else {
             return Ok(Progress::default());
         };
@@ -225,6 +295,37 @@ impl Target {
             ),
         }
     }
+}
+
+/// The commands of a write that [is sent as it is](is_sent_as_it_is).
+fn bare_lines(write: &Write) -> Lines<'_> {
+    let mut lines = Vec::from_iter(write.lines().map(|line| (Some(write), line)));
+    if write.is_once_transaction() {
+        lines.insert(1, own(&["MULTI"]));
+        lines.push(own(&["EXEC"]));
+    }
+    lines
+}
+
+/// Prints the writes that were withheld or have failed, and returns the number of the latter.
+fn report(batch: &[Write], plan: &Plan, errors: &[(&Write, String)]) -> io::Result<u64> {
+    let mut out = io::stdout();
+    for (write, decision) in batch.iter().zip(&plan.decisions) {
+        let Decision::Withhold(reasons) = decision else { continue };
+        writeln!(out, "{write}")?;
+        if !write.footprint.commands.is_empty() {
+            writeln!(out, "  ran as: {}", write.footprint.commands)?;
+        }
+        reasons.iter().try_for_each(|why| writeln!(out, "  withheld: CONFLICT {why}"))?;
+    }
+
+    let mut failed = 0;
+    for of_write in errors.chunk_by(|a, b| a.0.number == b.0.number) {
+        failed += 1;
+        writeln!(out, "{}", of_write[0].0)?;
+        of_write.iter().try_for_each(|(_, why)| writeln!(out, "  failed: {why}"))?;
+    }
+    Ok(failed)
 }
 
 /// Advises `--skip` only if the write itself may be the cause.

@@ -1,0 +1,210 @@
+//! Observes what lost writes read and write while they run, and annotates each with its [`Footprint`].
+//!
+//! An annotation is an ECHO before its write, so the file stays a sequence of commands.
+
+use quorate_data::value::Value;
+use quorate_data::varint::DecodeError;
+use quorate_inject::{Bug, is_injected};
+use quorate_resp::encode_command;
+
+use super::Commands;
+use super::contents::shortened;
+use super::keys::KeyChange;
+use crate::command::routing::keys_of;
+use crate::command::{Change, Command, Flags, Group, Nested, Props};
+use crate::entry::batch::Watch;
+use crate::state::deferred_effects::{DbKey, DeferredEffects};
+use crate::state::footprint::{Base, Footprint, Observation, Usage};
+use crate::state::keyspace::Keyspace;
+use crate::state::psync_journal::Journal;
+use crate::state::regions::changeset::{from_bytes, to_bytes};
+
+/// Precedes the footprint, which is in hexadecimal.
+const ANNOTATION_PREFIX: &str = "quorate-footprint-1:";
+/// The limits of [`Footprint::commands`].
+const SHOWN_WORDS: usize = 8;
+const SHOWN_BYTES: usize = 240;
+
+/// Whether an encoded command of a write is its annotation.
+#[must_use]
+pub fn is_annotation(command: &[u8]) -> bool {
+    let argument = command
+        .strip_prefix(b"*2\r\n$4\r\nECHO\r\n")
+        .and_then(|rest| rest.splitn(2, |byte| *byte == b'\n').nth(1));
+    argument.is_some_and(|text| text.starts_with(ANNOTATION_PREFIX.as_bytes()))
+}
+
+impl Footprint {
+    /// Decodes a command of a file. `None` if it is no annotation.
+    ///
+    /// # Errors
+    /// If the annotation is damaged.
+    pub fn from_annotation(words: &[&[u8]]) -> Result<Option<Self>, DecodeError> {
+        let [b"ECHO", text] = words else { return Ok(None) };
+        let decode = |digits| from_bytes(&hex::decode(digits).map_err(|_| DecodeError)?);
+        text.strip_prefix(ANNOTATION_PREFIX.as_bytes()).map(decode).transpose()
+    }
+
+    /// Puts the annotation before the commands of a write.
+    pub(crate) fn annotate(&self, mut commands: Commands) -> Commands {
+        let mut bytes = Vec::new();
+        encode_command(&mut bytes, &["ECHO", &format!("{ANNOTATION_PREFIX}{}", hex::encode(to_bytes(self)))]);
+        commands.insert(0, (commands[0].0, bytes));
+        commands
+    }
+}
+
+impl DeferredEffects {
+    /// Completes what follows from the commands of a write with what was observed while it ran.
+    pub(super) fn footprint(&self, commands: &Commands, observations: Vec<Observation>) -> Footprint {
+        let mut footprint = Footprint::of_encoded(commands);
+        let has_decided = observations.iter().any(|it| matches!(it, Observation::Decision));
+
+        for observation in observations {
+            match observation {
+                Observation::Key(_, Usage::Reads, _) if is_injected(Bug::ReplayIgnoresReads) => {}
+                Observation::Key(at, usage, value) => {
+                    let key = footprint.keys.entry(at).or_default();
+                    key.usage = key.usage.max(usage);
+                    key.is_checked |= has_decided;
+                    key.lost_value = Some(value);
+                }
+                Observation::Definitions(before) => {
+                    for (name, base) in
+                        footprint.definitions.iter_mut().filter(|(_, base)| **base == Base::Unknown)
+                    {
+                        *base = Base::of_definition(before.get(name).map(String::as_str));
+                    }
+                }
+                Observation::Command(text) if footprint.commands.is_empty() => footprint.commands = text,
+                Observation::Command(text) if footprint.commands.len() < SHOWN_BYTES => {
+                    footprint.commands.extend(["; ", &text])
+                }
+                Observation::Addition(number) => footprint.additions.push(number),
+                Observation::Needs { addition, .. } => footprint.needs.push(addition),
+                Observation::Request(request) => footprint.request = Some(request),
+                Observation::Command(_) | Observation::Decision => {}
+            }
+        }
+
+        for (at, key) in &mut footprint.keys {
+            key.base = self.bases.get(at).copied().unwrap_or_default();
+        }
+        footprint
+    }
+}
+
+impl Journal {
+    /// Notes that the next event adds or consumes these jobs or stream entries.
+    pub(super) fn observe_needs(&mut self, additions: impl IntoIterator<Item = usize>) {
+        let event = self.events.len();
+        self.deferred()
+            .observations
+            .extend(additions.into_iter().map(|addition| Observation::Needs { event, addition }));
+    }
+}
+
+impl Keyspace {
+    /// Runs `observe` if lost writes are recorded, and the file repeats the running one.
+    fn if_observed(&mut self, observe: impl FnOnce(&Self, &mut DeferredEffects)) {
+        self.with_journal(|keyspace, journal| {
+            if let Some(deferred) = journal.deferred.as_mut().filter(|deferred| !deferred.in_inherited_job) {
+                observe(keyspace, deferred);
+            }
+        });
+    }
+
+    fn observe_base(&self, deferred: &mut DeferredEffects, db: usize, key: &[u8]) -> DbKey {
+        let at: DbKey = (db, key.into());
+        deferred.bases.entry(at.clone()).or_insert_with(|| self.current_base(db, key));
+        at
+    }
+
+    fn observe_read(&self, deferred: &mut DeferredEffects, db: usize, key: &[u8]) {
+        let at = self.observe_base(deferred, db, key);
+        deferred.observations.push(Observation::Key(at, Usage::Reads, self.preview_of(db, key)));
+    }
+
+    /// Called before a transaction runs.
+    #[cold]
+    pub(crate) fn observe_watches(&mut self, watches: &[Watch<'_>]) {
+        self.if_observed(|keyspace, deferred| {
+            for watch in watches.iter().filter(|watch| watch.db < keyspace.databases()) {
+                deferred.observations.push(Observation::Decision);
+                deferred.observations.push(Observation::Command(format!("WATCH {}", shortened(watch.key))));
+                keyspace.observe_read(deferred, watch.db, watch.key);
+            }
+        });
+    }
+
+    /// Called before each command, also within a script.
+    #[cold]
+    pub(crate) fn observe_command(&mut self, command: &Command, db: usize, args: &[&[u8]]) {
+        self.if_observed(|keyspace, deferred| {
+            let is_internal = command.flags.contains(Flags::INTERNAL);
+            if command.nested == Nested::Once {
+                return;
+            }
+            if command.is_script() || (is_internal && args[0] != b"\0directory.set") {
+                // The commands that it runs are observed too.
+                return deferred.observations.push(Observation::Decision);
+            }
+            if command.keys.is_empty() && !command.flags.contains(Flags::READONLY) {
+                // The arguments may be secret.
+                if command.read_handler().is_none() && command.group != Group::Pubsub {
+                    deferred.observations.push(Observation::Definitions(keyspace.definitions()));
+                }
+                return;
+            }
+
+            let words = Vec::from_iter(args.iter().take(SHOWN_WORDS).map(|word| shortened(word)));
+            deferred.observations.push(Observation::Command(words.join(" ")));
+            if !keyspace.only_adds(command, db, args) {
+                deferred.observations.push(Observation::Decision);
+            }
+
+            // Producers do not depend on a queue or a stream, and an acknowledgement has a condition on its own job or group.
+            let is_merged = matches!(
+                command.effects.change,
+                Change::AddEntry
+                    | Change::AddJob
+                    | Change::AddSaga
+                    | Change::FinishJobs
+                    | Change::AdvanceGroup
+            );
+            for key in keys_of(args) {
+                if is_merged {
+                    keyspace.observe_base(deferred, db, key);
+                } else {
+                    keyspace.observe_read(deferred, db, key);
+                }
+            }
+        });
+    }
+
+    /// A member that a set has already is no addition: the cluster may have removed it since.
+    fn only_adds(&self, command: &Command, db: usize, args: &[&[u8]]) -> bool {
+        command.has(Props::ADDITIVE)
+            && match self.record(db, args[1]).map(|record| &record.value) {
+                Some(Value::Set(set)) => {
+                    !args[2..].iter().any(|member| set.contains(&self.settings.rules, member))
+                }
+                _ => true,
+            }
+    }
+
+    /// Called for each key that a command has changed, also if its arguments do not name it.
+    pub(super) fn observe_change(
+        &self,
+        deferred: &mut DeferredEffects,
+        change: &KeyChange<'_>,
+        usage: Usage,
+    ) {
+        let (db, key) = change.at;
+        deferred
+            .bases
+            .entry(change.at.clone())
+            .or_insert_with(|| self.base_of(change.values().0, change.old.expiry_ms));
+        deferred.observations.push(Observation::Key(change.at.clone(), usage, self.preview_of(*db, key)));
+    }
+}

@@ -1,0 +1,45 @@
+//! What withheld writes would have changed. A later write that depends on one is withheld too.
+
+use std::collections::BTreeMap;
+
+use quorate_inject::{Bug, is_injected};
+
+use crate::state::deferred_effects::DbKey;
+use crate::state::footprint::{Footprint, Usage};
+
+/// Each value is the number of a withheld write.
+#[derive(Default)]
+pub(super) struct WithheldEffects {
+    written_keys: BTreeMap<DbKey, u64>,
+    /// The written keys whose later additions must keep their order.
+    changed_keys: BTreeMap<DbKey, u64>,
+    databases: BTreeMap<Option<usize>, u64>,
+    definitions: BTreeMap<String, u64>,
+    additions: BTreeMap<usize, u64>,
+}
+
+impl WithheldEffects {
+    pub(super) fn add(&mut self, number: u64, write: &Footprint) {
+        for (at, key) in &write.keys {
+            self.written_keys.extend((key.usage != Usage::Reads).then(|| (at.clone(), number)));
+            self.changed_keys.extend((key.usage == Usage::Changes).then(|| (at.clone(), number)));
+        }
+        self.databases.extend(write.databases.iter().map(|db| (*db, number)));
+        self.definitions.extend(write.definitions.keys().map(|name| (name.clone(), number)));
+        self.additions.extend(write.additions.iter().map(|addition| (*addition, number)));
+    }
+
+    /// The last withheld write that a write depends on.
+    pub(super) fn needed_by(&self, write: &Footprint) -> Option<u64> {
+        if is_injected(Bug::ReplayIgnoresWithheldWrites) {
+            return None;
+        }
+        let by_keys = write.keys.iter().flat_map(|(at, key)| {
+            let keys = if key.is_checked { &self.written_keys } else { &self.changed_keys };
+            [keys.get(at), self.databases.get(&Some(at.0)), self.databases.get(&None)]
+        });
+        let by_definitions = write.definitions.keys().map(|name| self.definitions.get(name));
+        let by_additions = write.needs.iter().map(|addition| self.additions.get(addition));
+        by_keys.chain(by_definitions).chain(by_additions).flatten().max().copied()
+    }
+}

@@ -1,0 +1,109 @@
+//! What a lost write has read and written, from which a replay decides whether to apply it (R196). Not replicated state.
+//!
+//! Lost-writes files store these types as postcard. A change of their fields needs a new annotation prefix.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use super::deferred_effects::DbKey;
+
+/// The text of each user, setting, function library and search index, by a name such as `user app`.
+pub(crate) type Definitions = BTreeMap<String, String>;
+
+/// What a key or a definition was before the lost writes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Base {
+    #[default]
+    Unknown,
+    Missing,
+    /// The hash of its contents, and its expiry time or 0.
+    Present {
+        digest: u64,
+        expiry_ms: u64,
+    },
+}
+
+/// What a write does to a key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Usage {
+    #[default]
+    Reads,
+    /// Later additions need not wait for it.
+    Adds,
+    Changes,
+}
+
+/// One key of a write.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct KeyUse {
+    pub(crate) usage: Usage,
+    /// The write applies only if the cluster has not changed this key since the fork.
+    pub(crate) is_checked: bool,
+    pub(crate) base: Base,
+    /// The start of the value that the lost timeline had, if that is known.
+    pub(crate) lost_value: Option<String>,
+}
+
+/// The purpose of a write in a file.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Role {
+    #[default]
+    Effect,
+    /// It gives a key whose TTL the replay has suspended its final one. It is idempotent.
+    ResumesTtl,
+    /// It deletes the set of skipped additions, which withheld writes still need.
+    DeletesSkipped,
+}
+
+/// Where a write comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Source {
+    /// Equal in the files that different nodes write for one fork.
+    pub fork: u64,
+    /// The term and the index of its log entry, or 0 and the number of its changeset.
+    pub position: (u64, u64),
+}
+
+/// See the module.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Footprint {
+    pub(crate) role: Role,
+    pub(crate) keys: BTreeMap<DbKey, KeyUse>,
+    /// The [`Definitions`] that it changes, as they were right before it.
+    pub(crate) definitions: BTreeMap<String, Base>,
+    /// The databases that it flushes or swaps. `None` stands for all.
+    pub(crate) databases: BTreeSet<Option<usize>>,
+    /// It may change something that this footprint does not name.
+    pub(crate) is_unbounded: bool,
+    /// The numbers of its jobs and stream entries, which a later write of the file adds.
+    pub(crate) additions: Vec<usize>,
+    /// The additions of earlier writes that it adds or consumes.
+    pub(crate) needs: Vec<usize>,
+    /// Its ONCE session, its sequence number and its hash.
+    pub(crate) request: Option<[u64; 3]>,
+    /// The ID of its cluster, and the keyspace version at the fork.
+    pub(crate) fork_version: Option<([u8; 16], u64)>,
+    /// `None` if the footprint was inferred from the commands alone.
+    pub source: Option<Source>,
+    /// The start of the commands that ran on the lost timeline, with the reads. Empty if they are unknown.
+    pub commands: String,
+}
+
+/// One observation of a running lost write.
+#[derive(Debug)]
+pub(crate) enum Observation {
+    Command(String),
+    /// A key, with the start of its value.
+    Key(DbKey, Usage, String),
+    /// The write is more than plain additions, so it depends on all its keys.
+    Decision,
+    Definitions(Definitions),
+    Addition(usize),
+    /// The event at this position of the journal needs this addition.
+    Needs {
+        event: usize,
+        addition: usize,
+    },
+    Request([u64; 3]),
+}
