@@ -156,10 +156,13 @@ def test_void_users_functions_and_confirmations_are_reported(region, tmp_path):
     east.call("ACL", "SETUSER", "fired", "on", ">password")
     west.call("SET", "old", 1)
     merge(east, west)
-    east.link.cut()
+    # A region that still hears the others folds its void writes, and then lacks the old value that the replay compares.
+    for node in (east, west):
+        node.link.cut()
     with east.connect(timeout=60) as c:
         c.pipeline([("FUNCTION", "LOAD", LIBRARY), ("ACL", "DELUSER", "fired"), ("DEL", "old")])
         order(west, "TAKEOVER", "east")
+        west.link.heal()
         eventually(lambda: not is_ready(east), "east learns of it")
         assert order(east, "JOIN", at(west)).endswith(": fired")
         assert c.pipeline([("QUORATE", "REGION", "WAIT", 1, 50_000)] * 2) == [0, 0]
