@@ -37,7 +37,7 @@ PYTHON_SCRIPTS = $(shell git grep --untracked -nI '^.!/.*python' -- ':!*.py' | s
 TESTS_IMPORT_PATH = clients/python$(shell sed -n '/^pythonpath =/ { s///; s| |:tests/|gp }' tests/pytest.ini)
 
 # The released commits, newest last. A release's binary is built unless QUORATE_RELEASED names one.
-RELEASES := 9da9938 e05e00e b60eeed
+RELEASES := 9da9938 e05e00e b60eeed a73f3298
 RELEASED := $(lastword $(RELEASES))
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
@@ -201,7 +201,7 @@ upgrades: ## `make upgrade` for every release
 	for release in $(RELEASES); do $(MAKE) upgrade RELEASED=$$release || exit; done
 
 golden: tools $(QUORATE_RELEASED) ## generate the data directories that the upgrade tests open; run once per release
-	for script in make make_patterns make_regions make_interface; do \
+	for script in make make_patterns make_regions make_modules make_interface; do \
 		QUORATE_RELEASED=$(QUORATE_RELEASED) .venv/bin/python tests/golden/$$script.py $(RELEASED) || exit; done
 
 $(abspath target)/released/%/target/release/quorate:

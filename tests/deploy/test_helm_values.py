@@ -222,12 +222,13 @@ def test_the_chart_works_as_a_subchart(rendered, tmp_path):
         rendered("cache: {tls: {secretName: cert}}", parent)
 
 
-@pytest.mark.parametrize("commit", ["e05e00e", "b60eeed"])
-def test_a_copy_of_the_released_values_is_accepted(rendered, commit):
+@pytest.mark.parametrize(("commit", "image"), [("e05e00e", "quorate:0.1.0"), ("b60eeed", "quorate:0.1.0"), ("a73f3298", None)])
+def test_a_copy_of_the_released_values_is_accepted(rendered, commit, image):
     shown = subprocess.run(["git", "show", f"{commit}:deploy/helm/quorate/values.yaml"], cwd=REPOSITORY, capture_output=True, text=True)
     if shown.returncode:
         pytest.skip("needs the history of the repository")
-    assert pod(rendered(yaml.safe_load(shown.stdout)))["containers"][0]["image"] == "quorate:0.1.0"
+    default = pod(rendered({}))["containers"][0]["image"]
+    assert pod(rendered(yaml.safe_load(shown.stdout)))["containers"][0]["image"] == (image or default)
 
 
 def test_the_chart_knows_every_parameter():

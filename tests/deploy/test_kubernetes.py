@@ -17,7 +17,9 @@ from resp_client import ErrorReply, as_map
 
 pytestmark = needs_helm
 PAGE = (REPOSITORY / "docs" / "operations" / "kubernetes.md").read_text()
-RELEASED_CHARTS = ["e05e00e", "b60eeed"]
+# The charts of version 0.1.0 name their image, and do not validate their values.
+EARLY_CHARTS = ["e05e00e", "b60eeed"]
+RELEASED_CHARTS = [*EARLY_CHARTS, "a73f3298"]
 
 
 @pytest.fixture
@@ -248,6 +250,7 @@ def deploy(api, verb, *options, chart=CHART):
     return base64.b64decode(api.objects["secrets", "shop"]["data"]["password"]).decode()
 
 
+@pytest.mark.parametrize("released_chart", EARLY_CHARTS, indirect=True)
 def test_reused_values_keep_the_numbers_of_an_earlier_set(api, released_chart):
     values = "password=48210937,config.maxmemory=10737418240,config.region-arbiter-password=123456789,tls.enabled=true"
     deploy(api, "install", "--set", values, chart=released_chart)
@@ -259,6 +262,7 @@ def test_reused_values_keep_the_numbers_of_an_earlier_set(api, released_chart):
     assert pod["imagePullSecrets"] == [{"name": "registry"}] and pod["containers"][0]["image"] == "quorate:0.1.0"
 
 
+@pytest.mark.parametrize("released_chart", EARLY_CHARTS, indirect=True)
 def test_an_upgrade_reports_what_the_released_chart_has_misread(api, released_chart, tmp_path):
     (tmp_path / "values.yaml").write_text("{password: 48210937, tls: {enable: true}}")
     assert deploy(api, "install", "--values", tmp_path / "values.yaml", chart=released_chart) == "4.8210937e+07"

@@ -4,7 +4,7 @@ import signal
 
 import pytest
 from cluster import binary, eventually
-from test_rolling_upgrade import released  # noqa: F401
+from test_rolling_upgrade import released, released_level  # noqa: F401
 
 
 def limited(program, path):
@@ -13,7 +13,9 @@ def limited(program, path):
     return str(path)
 
 
-def test_a_log_that_ends_the_release_at_each_start_opens(make_cluster, released, tmp_path):  # noqa: F811
+def test_a_log_that_ends_the_release_at_each_start_opens(make_cluster, released, released_level, tmp_path):  # noqa: F811
+    if released_level >= 8:
+        pytest.skip("the released version frees this memory in time")
     cluster = make_cluster(["write-timeout=60000"])
     cluster.program = limited(released, tmp_path / "old")
     node = cluster.start(1).nodes[0]

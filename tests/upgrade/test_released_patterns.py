@@ -22,11 +22,15 @@ from make import PORT  # noqa: E402
 from make_patterns import SETTINGS, Origin, restore  # noqa: E402
 
 # These take long, or have the same formats as other archives.
-EXTENDED = ["b60eeed-shards-spread", "b60eeed-shards-four", "b60eeed-shards-groups", "b60eeed-backups-one", "b60eeed-regions-rejoined"]
+EXTENDED = [
+    f"{release}-{name}"
+    for release in ("b60eeed", "a73f3298")
+    for name in ("shards-spread", "shards-four", "shards-groups", "backups-one", "regions-rejoined")
+]
 
 
-def each_archive(*globs):
-    paths = sorted(path for glob in globs for path in GOLDEN.glob(f"*/{glob}.tar.xz"))
+def each_archive(*globs, release="*"):
+    paths = sorted(path for glob in globs for path in GOLDEN.glob(f"{release}/{glob}.tar.xz"))
     assert paths, globs
     names = {path: "-".join(path.relative_to(GOLDEN).parts).partition(".")[0] for path in paths}
     # An archive has fixed addresses, so its tests run in one worker.

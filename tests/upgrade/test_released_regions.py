@@ -51,7 +51,7 @@ def test_the_former_primary_follows_and_fails_back(make_cluster, archive):
     cluster.assert_digests_equal()
 
 
-@each_archive("regions/takeover")
+@each_archive("regions/takeover", release="b60eeed")
 def test_a_replay_before_version_8_records_each_request_before_it_sends_the_next(make_cluster, archive):
     cluster = make_cluster([*SETTINGS, "upgrade-after=-1"])
     east, west = start_regions(cluster, unpack(archive, cluster.folder))
@@ -114,7 +114,7 @@ def test_active_regions_merge_and_raise_their_versions_in_turn(make_cluster, arc
     assert west.call("LOCK", "home:other", 1000) > facts["token"]
 
 
-@each_archive("regions/recovered")
+@each_archive("regions/recovered", release="b60eeed")
 def test_regions_before_version_8_notice_different_histories(make_cluster, archive):
     nodes = []
     for name in ("east", "west", "north"):

@@ -173,8 +173,10 @@ def test_a_released_cluster_is_upgraded_and_gets_shards_under_load(make_cluster,
     figures(acknowledged=load.acknowledged(), lost=0, growing_seconds=round(grown - began, 1))
 
 
-def test_a_released_voter_is_not_asked_for_its_turn_with_a_large_snapshot(make_cluster, released):
+def test_a_released_voter_is_not_asked_for_its_turn_with_a_large_snapshot(make_cluster, released, released_level):
     """It would close the connection."""
+    if released_level >= 8:
+        pytest.skip("the released version knows the request")
     cluster = start_released(make_cluster, released, 1, *NO_FAILOVER, "snapshot-log-size=32mb")
     leader = cluster.leader()
     node = cluster.others(leader)[0]
