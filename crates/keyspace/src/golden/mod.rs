@@ -18,10 +18,10 @@ const FORMS: &str = "set k v GET, set k v IFEQ x, set k v IFTOKEN 1, delex k IFE
     zadd k CH 1 m, zadd k GT 1 m, zadd k NX INCR 1 m, once 1 1, once 1 1 eval x 0, once 1 1 auth p, acl dryrun u auth p, \
     command getkeys auth p, quorate at 1 auth p, hello 3 AUTH u p, migrate h 1 k 0 1 AUTH p AUTH2 u p COPY";
 
-/// A hash of `COMMAND INFO` and `COMMAND DOCS` at each released cluster version.
-fn introspection(command: &Command) -> u64 {
+/// A hash of `COMMAND INFO` and `COMMAND DOCS` at each cluster version up to `newest`.
+fn introspection(command: &Command, newest: u16) -> u64 {
     let mut out = Vec::new();
-    for level in (5..=7).map(behaviour) {
+    for level in (5..=newest).map(behaviour) {
         let reply = &mut Reply::new(&mut out, Protocol::Resp3);
         introspect::info(Some(command), level, reply);
         introspect::docs(command, level, reply);
@@ -29,7 +29,7 @@ fn introspection(command: &Command) -> u64 {
     xxh3_64(&out)
 }
 
-fn describe(command: &'static Command, args: &[&[u8]]) -> String {
+fn describe(command: &'static Command, args: &[&[u8]], newest: u16) -> String {
     let answers = [
         ("writes", command.is_write()),
         ("blocks", command.may_block(args)),
@@ -53,11 +53,11 @@ fn describe(command: &'static Command, args: &[&[u8]]) -> String {
         "{}: {} {:016x} {shards:?}",
         line.escape_ascii(),
         command.level,
-        introspection(command)
+        introspection(command, newest)
     )];
     words.extend(answers.iter().filter(|(_, is_true)| *is_true).map(|(name, _)| (*name).to_owned()));
     words.extend(
-        (5..=7).filter_map(|level| {
+        (5..=newest).filter_map(|level| {
             Some(flags_by_arguments(command, args, behaviour(level))?.bits().to_string())
         }),
     );
@@ -69,23 +69,31 @@ fn describe(command: &'static Command, args: &[&[u8]]) -> String {
     words.join(" ")
 }
 
-#[test]
-fn released_commands_are_unchanged() {
+/// The records of the commands that cluster version `newest` has.
+fn records(newest: u16) -> Vec<String> {
     let all = table::all().chain(table::session_only()).chain(table::internal());
     let mut lines = Vec::new();
     for command in all
         .flat_map(|command| std::iter::once(command).chain(command.subcommands))
-        .filter(|command| command.level <= 7)
+        .filter(|command| command.level <= newest)
     {
         let mut args = Vec::from_iter(command.name.split('|').map(str::as_bytes));
         args.resize(command.arity.unsigned_abs() as usize, b"1");
-        lines.push(describe(command, &args));
+        lines.push(describe(command, &args, newest));
     }
     for form in FORMS.split(", ") {
         let args = Vec::from_iter(form.split(' ').map(str::as_bytes));
-        lines.push(describe(crate::command::resolve(&args).unwrap(), &args));
+        lines.push(describe(crate::command::resolve(&args).unwrap(), &args, newest));
     }
-    let golden = Vec::from_iter(include_str!("commands.txt").lines());
-    lines.iter().zip(&golden).for_each(|(line, golden)| assert_eq!(line, golden));
-    assert_eq!(lines.len(), golden.len());
+    lines
+}
+
+#[test]
+fn released_commands_are_unchanged() {
+    for (newest, file) in [(7, include_str!("commands.txt")), (8, include_str!("commands-8.txt"))] {
+        let lines = records(newest);
+        let golden = Vec::from_iter(file.lines());
+        lines.iter().zip(&golden).for_each(|(line, golden)| assert_eq!(line, golden));
+        assert_eq!(lines.len(), golden.len());
+    }
 }
