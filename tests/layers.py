@@ -10,10 +10,10 @@ CRATES = Path(__file__).resolve().parent.parent / "crates"
 # From the lowest layer to the highest. A module may import those of its own layer and of lower ones.
 LAYERS = {
     "admin": ["auth history pacing status traces", "metrics", "dashboard", "http"],
-    "cluster": ["config failure_detector placement", "health hot_keys membership monitoring regions shards timelines upgrade", "disk_space start"],
+    "cluster": ["config failure_detector placement", "health hot_keys membership monitoring redundancy regions shards timelines upgrade", "disk_space start"],
     "keyspace": ["state", "command", "entry", "psync restore", "lost_writes regions"],
     "replica": [
-        "calendar client disk_space durable histogram integrity runtime trace",
+        "advice calendar client disk_space durable histogram integrity runtime trace",
         "types",
         "clock codec timing",
         "changesets conflict_archive snapshot",

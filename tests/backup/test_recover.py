@@ -5,6 +5,7 @@ import shutil
 import subprocess
 
 import pytest
+import test_missing_files
 from cluster import LOGS, PATIENCE, Node, binary
 from test_shards import grow
 
@@ -147,6 +148,21 @@ def test_one_folder_of_three_becomes_a_cluster_that_others_join(stopped):
     leader = stopped.leader()
     leader.kill()
     assert stopped.leader(among=stopped.others(leader)).call("SET", "after", "2") == "OK"
+
+
+def test_a_directory_on_which_no_node_could_start_is_not_recovered(make_cluster):
+    node = make_cluster(test_missing_files.SETTINGS).start(1).nodes[0]
+    test_missing_files.fill(node)
+    node.terminate()
+    assert "this directory is the only copy" in recover(node)[0]
+    for path in node.folder.glob("snapshots/*.snap"):
+        data = bytearray(path.read_bytes())
+        data[-100] ^= 1
+        path.write_bytes(data)
+    before = image(node.folder)
+    _, err, code = recover(node, "--accept-loss", "--yes")
+    assert code == 1 and "nothing was changed" in err and "restore a backup" in err, err
+    assert image(node.folder) == before
 
 
 def test_a_damaged_log_is_reported_and_cut_only_if_asked(stopped):

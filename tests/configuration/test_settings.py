@@ -127,6 +127,8 @@ def test_a_member_with_another_timing_is_reported(cluster):
     eventually(
         lambda: f"node {node.number} has clock-drift 0.1 instead of 0.05" in cluster.leader().log(), "a report"
     )
+    for other in cluster.others(node):
+        eventually(lambda other=other: f"node {node.number} has clock-drift 0.1" in str(other.status()["warnings"]), "status warns")
 
 
 def test_counters_tell_what_was_done_and_can_be_set_back(make_cluster):

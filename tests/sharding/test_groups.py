@@ -233,18 +233,24 @@ def test_a_backup_is_restored_one_log_at_a_time_and_loaded_into_groups(six, make
     assert report.splitlines()[0] == quorate("restore", tmp_path / "backups").splitlines()[0], "the same keys, entry and digest"
     assert "exists" in quorate("restore", tmp_path / "backups", "--data-dir", tmp_path / "other", "--keys-to", file, code=1)
     node = anew.add(join=False)
-    node.wait_answers()
+    eventually(lambda: node.call("PING"), "the first node has started")
     shutil.copy(node.folder / "cluster-secret", anew.folder / "cluster-secret")
-    anew.start(6)
+    for _ in range(5):
+        anew.add()
+        eventually(lambda: anew.nodes[-1].call("PING"), "the node has joined")
+    anew.wait_voters(3)
     wait_groups(node, 2)
-    assert node.call("DBSIZE") == 0 and b"app" in node.call("ACL", "USERS")
+    assert b"app" in node.call("ACL", "USERS")
     eventually(lambda: any(b"--keys-to" in warning for warning in node.status()["warnings"]), "the status says that keys are missing")
 
     commands = file.read_bytes()
     at = commands.rindex(b"x" * 1000)
     assert "the chunk is damaged" in pipe(node, commands[:at] + b"y" + commands[at + 1 :])
-    assert node.call("EXISTS", "jobs") == 0
+    for each in anew.nodes:
+        with each.connect() as connection:
+            assert str(connection.pipeline([("GET", KEYS[0])])[0]).startswith("LOADING") and not each.status()["ready"]
     assert "errors: 0" in pipe(anew.nodes[4], commands)
+    node.wait_answers()
     assert f"whole: {node.call('DBSIZE')} keys" in report
     assert node.call("MGET", *KEYS) == [key.encode() for key in KEYS]
     for name, number in (("count", 12), ("total", 6)):

@@ -324,12 +324,25 @@ fn advice(found: &Inspection, command: &cli::Recover) -> String {
     let dir = command.data_dir.display();
     let voters = found.voters.iter().map(std::collections::BTreeSet::len).max().unwrap_or(0);
     let mut text = String::from("What to do:\n");
+    if found.members.len() == 1 {
+        return text
+            + &format!(
+                "- This node is the only member, so this directory is the only copy. If the node starts, it needs no recovery.\n\
+                 - Otherwise restore a backup into a new directory, or continue with what this one has: `quorate recover --data-dir \
+                 {dir} --accept-loss --node-id {}`.",
+                found.node_id
+            );
+    }
     if found.damage.is_some() {
         text += &format!(
-            "- If a majority of the other voters is running, do not use this directory: run QUORATE NODE REMOVE {} on one of \
-             them, empty {dir}, and start this node with --join.\n",
+            "- If `quorate status` shows that other nodes are ready, do not use this directory: run QUORATE NODE REMOVE {} on one of \
+             them, and start this node with --join on a new directory.\n",
             found.node_id
         );
+    }
+    if found.members.values().any(|member| member.role == quorate_replica::Role::Witness) {
+        text += "- A witness may have later writes, which this command cannot use. If one survives, start it and this node, and see \
+                 QUORATE RECOVER.\n";
     }
     text += &format!(
         "- Bring the other voters back first, with their data directories. {} of {voters} are enough, and nothing is lost. All \
@@ -337,7 +350,7 @@ fn advice(found: &Inspection, command: &cli::Recover) -> String {
          - Only if that is impossible: run `quorate recover` on every surviving directory, and choose the one with the \
          highest last entry: compare the term first, then the index.\n\
          - On that directory only, run `quorate recover --data-dir {dir} --accept-loss --node-id {}`. The node becomes the only \
-         voter of a new cluster with this data. All other data directories must be emptied before their nodes --join it.",
+         voter of a new cluster with this data. The other nodes --join it on new directories. Keep their old ones, which may have later writes.",
         voters / 2 + 1,
         found.node_id
     );

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
-use quorate_replica::{Consensus, DiskSpace, Member, NodeId, Probe, RaftView, Role};
+use quorate_replica::{Consensus, DiskSpace, Member, NodeId, Probe, RaftView, Role, SharedTiming};
 
 /// How often each member is probed.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
@@ -199,6 +199,21 @@ impl FailureDetector {
             (*id, status)
         };
         Liveness { members: view.members.iter().map(status).collect() }
+    }
+
+    /// A warning for each responding member whose timing parameters differ from this node's.
+    pub(crate) fn timing_warnings(&self, own: &SharedTiming) -> Vec<String> {
+        let warning = |(id, peer): (&NodeId, &PeerRecord)| {
+            let (at, probe) = peer.response.as_ref()?;
+            (at.elapsed() < MEMBER_TIMEOUT && probe.pace != *own).then(|| {
+                format!(
+                    "node {id} has {}: give all nodes the same values. Until then, the leader lease follows the shortest election \
+                     timeout, and needless elections are possible",
+                    own.differences(&probe.pace)
+                )
+            })
+        };
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().filter_map(warning).collect()
     }
 
     /// Probes all other members for as long as the node runs.

@@ -29,8 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
     "node {0} was removed from the cluster (QUORATE NODE REMOVE): the other members no longer recognize it. Its data directory \
-     may have writes that the cluster lacks, also in lost-writes-* and dropped-*. To add it again as a new node, empty the directory or \
-     choose another one, and start it with --join"
+     may have writes that the cluster lacks, also in lost-writes-* and dropped-*. To add it again as a new node, start it with --join \
+     on a new directory"
 )]
 pub struct Removed(pub u64);
 
@@ -50,6 +50,8 @@ pub(crate) struct Health {
     process_warnings: Mutex<BTreeMap<&'static str, String>>,
     /// See [`Cluster::set_region_refusal`].
     region_refusal: Mutex<Option<&'static str>>,
+    /// See [`Cluster::lacks_keys`].
+    lacks_keys: AtomicBool,
     /// See [`Cluster::set_active_active`].
     pub(crate) is_active_active: AtomicBool,
     /// See [`Cluster::set_first_index_build`].
@@ -134,6 +136,7 @@ impl Cluster {
     pub fn is_serving(&self) -> bool {
         self.health().phase.load(Ordering::Relaxed) == SERVING
             && !self.is_drained(self.node_id())
+            && !self.lacks_keys()
             && self.can_serve_reads()
     }
 
@@ -273,16 +276,26 @@ impl Cluster {
             .open()
             .iter()
             .find_map(|shard| shard.identity().recent_log_rejection(MEMBER_TIMEOUT));
-        liveness
-            .warning()
+        let has_lost_placed_shard =
+            liveness.failures_to_spare().is_some() && self.failures_to_spare(&liveness).is_none();
+        // In the first two cases, the usual advice to replace an absent voter may give up the only current copy.
+        let of_absent_voters = match self.leading_witness_warning(&liveness) {
+            Some(warning) => vec![Some(warning)],
+            None if has_lost_placed_shard => vec![self.replica_warning(&liveness)],
+            None => {
+                vec![liveness.warning(), self.replica_warning(&liveness), self.single_copy_warning(&liveness)]
+            }
+        };
+        of_absent_voters
             .into_iter()
-            .chain(self.replica_warning(&liveness))
+            .flatten()
             .chain(self.voter_count_warning(&liveness))
             .chain(lacking)
             .chain(self.consensus().identity().contradiction_warnings())
             .chain(self.region_warning())
             .chain(liveness.disk_warnings(self.is_out_of_space()))
             .chain(liveness.clock_warnings(&clocks))
+            .chain(self.failure_detector().timing_warnings(&self.consensus().timing().shared()))
             .chain(of_process.into_values().map(|text| format!("node {}: {text}", self.node_id())))
             .collect()
     }
@@ -299,6 +312,17 @@ impl Cluster {
         };
     }
 
+    /// Sets what [`Self::lacks_keys`] returns. Called when the replicated settings change.
+    pub fn set_lacks_keys(&self, lacks_keys: bool) {
+        self.health().lacks_keys.store(lacks_keys, Ordering::Relaxed);
+    }
+
+    /// Whether the cluster comes from `quorate restore --keys-to`, and has not loaded all keys yet. Cheap.
+    #[must_use]
+    pub fn lacks_keys(&self) -> bool {
+        self.health().lacks_keys.load(Ordering::Relaxed)
+    }
+
     /// Sets why this active-active region refuses commands on keys, if it does.
     pub fn set_region_refusal(&self, reason: Option<&'static str>) {
         *self.health().region_refusal.lock().expect("not poisoned") = reason;
@@ -309,10 +333,11 @@ impl Cluster {
         self.health().is_active_active.store(is_active_active, Ordering::Relaxed);
     }
 
-    /// Like [`Self::not_ready`], but also while this active-active region is joining or is no member.
+    /// Like [`Self::not_ready`], but also while a restored cluster lacks its keys, and while this active-active region is joining or is no member.
     #[must_use]
     pub fn not_ready_for_clients(&self) -> Option<String> {
         self.not_ready()
+            .or_else(|| self.lacks_keys().then(|| "the keys of the restore are not loaded yet".to_owned()))
             .or_else(|| self.health().region_refusal.lock().expect("not poisoned").map(str::to_owned))
     }
 

@@ -4,6 +4,7 @@
 //! - `membership`: joins, promotions, removals and leadership transfers (R19).
 //! - `failure_detector`: which members are up ([`Liveness`]).
 //! - `health`: readiness ([`Cluster::not_ready`]) and warnings.
+//! - `redundancy`: warns when only one copy of the data is left.
 //! - `disk_space`: rejects writes before the disks fill up.
 //! - `placement`: where voters and leaders belong ([`PlacementPrefs`]), and which nodes host which shards ([`ReplicaPlacement`]).
 //! - [`shards`]: the Raft groups and replicas of a node's shards.
@@ -22,6 +23,7 @@ pub(crate) mod hot_keys;
 mod membership;
 mod monitoring;
 pub(crate) mod placement;
+mod redundancy;
 mod regions;
 pub mod shards;
 mod start;

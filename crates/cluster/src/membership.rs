@@ -22,7 +22,7 @@ use quorate_replica::{
 };
 
 use crate::config::{Appendfsync, NODE_ID_MAX};
-use crate::failure_detector::{FailureDetector, MemberLiveness};
+use crate::failure_detector::{FailureDetector, MEMBER_TIMEOUT, MemberLiveness};
 use crate::health::Health;
 use crate::hot_keys::KeySamples;
 use crate::placement::voters::{Candidate, PlacementPrefs, VoterSwap};
@@ -44,7 +44,7 @@ pub(crate) fn has_caught_up(view: &RaftView, id: NodeId) -> bool {
 }
 
 /// Whether every majority of these voters includes a node with data, so that witnesses alone cannot commit.
-fn has_data_in_each_majority(view: &RaftView, voters: &[NodeId]) -> bool {
+pub(crate) fn has_data_in_each_majority(view: &RaftView, voters: &[NodeId]) -> bool {
     voters.iter().filter(|id| view.is_witness(**id)).count() * 2 <= voters.len()
 }
 
@@ -332,7 +332,7 @@ impl Inner {
         let ours = self.consensus().timing().shared();
         if pace != ours {
             return Outcome::Refused(format!(
-                "the node has {}, which would make leases and elections unsafe: start it with {ours}",
+                "the node has {}, which would shorten leases and disturb elections: start it with {ours}",
                 ours.differences(&pace)
             ));
         }
@@ -453,12 +453,45 @@ impl Inner {
         self.change_voters(with, &format!("node {id} votes now")).await
     }
 
+    /// Refuses a removal that cannot finish, before it has moved the leadership or any replica.
+    fn check_removal(&self, view: &RaftView, id: NodeId) -> Result<(), String> {
+        let remaining = Vec::from_iter(view.voters.iter().copied().filter(|voter| *voter != id));
+        if !has_data_in_each_majority(view, &remaining) {
+            return Err("witnesses alone would be a majority of the voters".to_owned());
+        }
+
+        // After the return of a node, the leader hears from it sooner than the failure detector does.
+        let liveness = self.failure_detector.liveness(view, self.consensus().identity().node_id(), None);
+        let is_reachable =
+            |id: &&NodeId| !liveness.is_down(**id) || self.consensus().has_heard(**id, MEMBER_TIMEOUT);
+        let reachable = remaining.iter().filter(is_reachable).count();
+        if reachable * 2 <= remaining.len() {
+            return Err(format!(
+                "only {reachable} of the {} voters that this would leave are reachable and caught up: a majority is needed",
+                remaining.len()
+            ));
+        }
+
+        for (shard, RaftView { voters, .. }) in self.placed() {
+            if !voters.is_empty() && voters.iter().filter(is_reachable).count() * 2 <= voters.len() {
+                return Err(format!(
+                    "shard {shard} has no leader, because a majority of its voters is down. Start them with their data directories, or \
+                     see QUORATE RECOVER"
+                ));
+            }
+        }
+        Ok(())
+    }
+
     async fn remove(&self, view: &RaftView, id: NodeId) -> Outcome {
         if !view.members.contains_key(&id) {
             return Outcome::Failed(format!("node {id} is not a member"));
         }
         if view.voters == [id] {
             return Outcome::Failed(format!("node {id} is the only voter: promote another one first"));
+        }
+        if let Err(why) = self.check_removal(view, id) {
+            return Outcome::Failed(format!("nothing was changed: {why}"));
         }
         if id == self.consensus().identity().node_id() {
             return match self.transfer(None).await {
@@ -656,7 +689,7 @@ impl Inner {
             let Ok(probe) = self.consensus().probe(id).await else { continue };
             if reported.insert(id, probe.pace).is_none_or(|last| last != probe.pace) && probe.pace != ours {
                 tracing::error!(
-                    "node {id} has {}: leases and elections are unsafe until all nodes have the same values; restart it with {ours}",
+                    "node {id} has {}: the leader lease follows the shorter values, and needless elections are possible; restart it with {ours}",
                     ours.differences(&probe.pace)
                 );
             }

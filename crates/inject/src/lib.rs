@@ -163,6 +163,10 @@ bugs! {
     ChangesetsNotFlushed,
     /// A restarted voter votes immediately, although it may have promised not to during a leader lease (R3).
     VoteAfterRestart,
+    /// The leader lease follows the leader's election timeout, although a voter has promised less (R3).
+    LeaseIgnoresPromises,
+    /// A voter that restarts with a shorter election timeout waits only for that (R3).
+    RestartShortensPromise,
     /// The leader's clock sets the log's time however far it is from the other nodes' clocks (R66).
     SkewedLeaderClock,
     /// A vote granted to a candidate is not persisted.
@@ -366,6 +370,8 @@ ExpiryInvalidatedLate,
     RepairTakesOldSnapshot,
     /// A shard that has lost its majority continues from the first surviving copy instead of the most recent one (R145).
     RecoveryTakesAnyCopy,
+    /// A forced recovery relies on a witness that has purged entries which the surviving data nodes lack (R145).
+    RecoveryIgnoresWitnessGap,
     /// A recovered shard keeps the keys of migrations that its log has lost (R145).
     RecoveredShardKeepsMovedKeys,
     /// A recovered shard keeps the locks of transactions that have finished elsewhere (R145).

@@ -48,6 +48,7 @@
 //!
 //! A read that is pipelined behind a write skips the read index: it runs at its position in the write's batch.
 
+mod advice;
 pub mod backup;
 pub mod calendar;
 mod changesets;
@@ -74,6 +75,7 @@ pub(crate) mod transport;
 mod types;
 pub(crate) mod write;
 
+pub use advice::REPLACE_NODE_ADVICE;
 pub use changesets::Changesets;
 pub use client::{Client, OrderedCallback};
 pub use clock::Clock;

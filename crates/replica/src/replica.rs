@@ -900,16 +900,20 @@ impl Replica {
 
     /// Waits until this node has applied everything that was committed before the call.
     pub async fn catch_up(&self) {
+        let applied = || self.shared.inner.borrow().keyspace.index().min(self.shared.metadata_index.get());
+        let timeline = || self.shared.consensus.identity.bus_cluster();
         loop {
             let leader = self.shared.inner.borrow().target.leader;
+            let asked_on = timeline();
             if let Some(read) = self.shared.consensus.read_index(leader).await {
-                while self.shared.inner.borrow().keyspace.index().min(self.shared.metadata_index.get())
-                    < read.index
-                {
+                // After a recovery or a takeover, the log may never reach the read index of the earlier timeline.
+                while applied() < read.index && timeline() == asked_on {
                     self.shared.consensus.pause(Duration::from_millis(1)).await;
                 }
-                self.shared.ready.set(true);
-                return;
+                if applied() >= read.index {
+                    self.shared.ready.set(true);
+                    return;
+                }
             }
             self.shared.consensus.pause(Duration::from_millis(5)).await;
         }

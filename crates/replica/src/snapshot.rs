@@ -26,6 +26,7 @@ use quorate_keyspace::ShardMetadata;
 use quorate_log::{Log, ShardId};
 use tokio::sync::{Semaphore, oneshot};
 
+use crate::advice::REPLACE_NODE_ADVICE;
 use crate::codec::v5;
 use crate::durable::durable;
 use crate::types::{SnapshotMeta, TypeConfig, WITNESS_LEVEL, term_of};
@@ -49,10 +50,6 @@ pub(crate) const READ_BYTES: usize = 1 << 20;
 pub(crate) const DIVERGED_FILE: &str = "diverged";
 /// Exists from the receipt of a snapshot until a comparison has confirmed the contents (R205).
 const COPIED_FILE: &str = ".copied";
-
-/// Advice for the operator when a node's snapshot is damaged.
-const DAMAGE_ADVICE: &str = "The log no longer has the entries that it covers: remove this node from the cluster \
-    (QUORATE NODE REMOVE), empty its data directory and join again";
 
 /// A finished snapshot on disk.
 #[derive(Debug, Clone)]
@@ -228,8 +225,7 @@ impl SnapshotStore {
                 );
                 let text = format!(
                     "a snapshot is missing in {}: the log starts after entry {purged}, and {what}. If this data directory was \
-                     copied or restored, copy the missing files from the original. Otherwise remove this node from the cluster \
-                     (QUORATE NODE REMOVE), empty its data directory and join again",
+                     copied or restored, copy the missing files from the original. {REPLACE_NODE_ADVICE}",
                     self.dir.display()
                 );
                 Err(io::Error::new(io::ErrorKind::InvalidData, text))
@@ -373,7 +369,7 @@ impl SnapshotStore {
 
     /// Opens a snapshot for reading. Checksums are verified as it is read.
     pub(crate) fn reader(&self, file: &SnapshotFile) -> io::Result<Reader> {
-        Reader::open(&self.env, file, DAMAGE_ADVICE)
+        Reader::open(&self.env, file, REPLACE_NODE_ADVICE)
     }
 
     /// Reads raw bytes of a file, for a transfer.

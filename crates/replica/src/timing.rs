@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// The part of [`Timing`] that members compare. With different values, leader leases and elections would not be safe together (R3).
+/// The part of [`Timing`] that members compare. The leader lease follows the shortest values among them (R3).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SharedTiming {
     /// The heartbeat interval in milliseconds.
@@ -19,6 +19,11 @@ pub struct SharedTiming {
 }
 
 impl Timing {
+    /// How long a restarted voter must not vote, so that every lease that it has granted with this timing has ended.
+    pub(crate) fn silence_after_restart(&self) -> Duration {
+        self.election.1.mul_f64(1.0 + self.drift)
+    }
+
     /// The values that all members must share.
     #[must_use]
     pub fn shared(&self) -> SharedTiming {
@@ -33,6 +38,13 @@ impl Timing {
 }
 
 impl SharedTiming {
+    /// The lease that a leader with this timing may derive from an acknowledgement of `voter`.
+    pub(crate) fn lease_from(&self, voter: &Self) -> Duration {
+        let promised_ms = self.election_max.min(voter.election_max);
+        let ns_per_ms = 1_000_000_u32.saturating_sub(self.drift.max(voter.drift));
+        Duration::from_nanos(u64::from(promised_ms) * u64::from(ns_per_ms))
+    }
+
     /// Lists each parameter in which `other` differs, with both values. Empty if they are equal.
     #[must_use]
     pub fn differences(&self, other: &Self) -> String {

@@ -81,6 +81,9 @@ pub(crate) const LOADING: CommandError = CommandError::fixed(
     "LOADING this node has not caught up with the cluster since it was started: QUORATE STATUS shows how far it is. \
      Nothing was applied",
 );
+pub(crate) const LACKS_KEYS: CommandError = CommandError::fixed(
+    "LOADING this cluster waits for the keys of its restore: load the file of --keys-to. Nothing was applied",
+);
 pub(crate) const WITNESS: CommandError = CommandError::fixed(
     "CLUSTERDOWN WITNESS the command was not applied: this node holds no data. QUORATE NODE LIST names the others",
 );
@@ -327,6 +330,9 @@ impl State {
 
     /// Refuses a command that the current state of the connection or the cluster does not allow.
     fn check_state(&mut self, command: &'static Command, args: &[&[u8]]) -> Option<Dispatch> {
+        if self.node.cluster.lacks_keys() && uses_keys(command) {
+            return Some(self.refuse(&LACKS_KEYS));
+        }
         if self.connection.modes.monitors.get() && command.flags.intersects(DATA) {
             return Some(self.refuse(&MONITORS_ONLY));
         }
@@ -967,6 +973,17 @@ fn authenticates(command: &Command, args: &[&[u8]]) -> bool {
 fn runs_while_loading(command: &Command, args: &[&[u8]]) -> bool {
     command.has(Props::WHILE_LOADING)
         || command.has(Props::REPORTS_WHILE_LOADING) && command.only_reports.is_some_and(|only| only(args))
+}
+
+/// Whether a command may read or change keys.
+fn uses_keys(command: &Command) -> bool {
+    // The channel of SPUBLISH and SSUBSCRIBE counts as a key, but only for routing.
+    let names_keys = !command.keys.is_empty() && !command.flags.contains(Flags::PUBSUB);
+    names_keys
+        || command.flags.intersects(Flags::WRITE | Flags::READONLY)
+        || command.search.is_some()
+        || command.has(Props::READS_DATASET)
+        || !matches!(command.nested, command::Nested::None | command::Nested::Inspected(_))
 }
 
 /// Whether a command is allowed on a witness: it concerns only the node itself.

@@ -373,6 +373,17 @@ fn separate_database_warning(node: &Node) -> Option<String> {
     })
 }
 
+/// Warns while a restored cluster waits for its keys.
+fn pending_keys_warning(node: &Node) -> Option<String> {
+    let progress =
+        node.replica.with_keyspace(|k| k.metadata().get(quorate_keyspace::PENDING_KEYS_SETTING).cloned())?;
+    Some(format!(
+        "the restore is not complete: load the file of --keys-to with redis-cli --pipe. To serve without the missing keys, run QUORATE \
+         LOAD {} ABANDON",
+        String::from_utf8_lossy(&progress)
+    ))
+}
+
 fn why_stopped(cluster: &Cluster) -> String {
     let consensus = cluster.consensus();
     consensus.log().failed().or_else(|| consensus.failure()).unwrap_or_else(|| "Raft has stopped".to_owned())
@@ -397,6 +408,7 @@ fn settings_callback(config: Config, cluster: Cluster) -> OnMetadata {
         cluster.set_appendfsync(config.appendfsync());
         cluster.set_replication_factor(config.replication_factor());
         cluster.set_shard_count(logs);
+        cluster.set_lacks_keys(directory.contains_key(quorate_keyspace::PENDING_KEYS_SETTING));
         cluster.set_upgrade_after(config.upgrade_after());
         cluster.set_placement_prefs(PlacementPrefs {
             drained: directory
@@ -514,14 +526,7 @@ async fn run_cron(node: Rc<Node>) {
         node.shards.progress(node.slots_to_move());
         node.cluster.set_process_warning("pinned keys", node.shards.warning());
         node.cluster.set_process_warning("join", separate_database_warning(&node));
-        let is_waiting =
-            node.replica.with_keyspace(|k| k.metadata().contains_key(quorate_keyspace::PENDING_KEYS_SETTING));
-        node.cluster.set_process_warning(
-            "restore",
-            is_waiting.then(|| {
-                "the restore is not complete: load the file of --keys-to with redis-cli --pipe".to_owned()
-            }),
-        );
+        node.cluster.set_process_warning("restore", pending_keys_warning(&node));
         let log_bytes = node.config.snapshot_log_size().saturating_add(node.config.log_keep_size());
         // While writes are refused, the shards have no other reason to write a snapshot.
         let most = if node.cluster.is_out_of_space() { node.config.segment_size() } else { log_bytes };

@@ -38,6 +38,7 @@ mod shared_log;
 mod subscribers;
 mod timelines;
 mod upgrades;
+mod witnesses;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -190,6 +191,11 @@ fn bugs_of_non_hosting_nodes_are_caught() {
     prove(non_hosting::SCENARIOS, |bug| {
         if bug == Bug::NonHostingGetsNoEvents { Promise::Messages } else { Promise::Heals }
     });
+}
+
+#[test]
+fn bugs_of_recoveries_with_witnesses_are_caught() {
+    prove(witnesses::SCENARIOS, |_| Promise::Heals);
 }
 
 #[test]

@@ -1,8 +1,9 @@
 //! `QUORATE LOAD`: stores the keys of a restored cluster that has started without them.
 //!
 //! Each chunk is one transaction. Log 0 records the number of the next chunk, so a repeated load skips what is done, a failed chunk stops
-//! the later ones, and a finished load cannot overwrite anything.
+//! the later ones, and a finished load cannot overwrite anything. Until the load has finished, sessions refuse commands on keys.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
@@ -15,6 +16,8 @@ use crate::read::read_barrier;
 use crate::two_phase_commit::{Attempt, LockRequest, TxnError, WritesByShard, error_of};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
+/// In place of a chunk, it ends the load without the remaining keys. It is shorter than the checksum of a chunk.
+const ABANDON: &[u8] = b"abandon";
 
 const NOT_EXPECTED: CommandError = CommandError::fixed(
     "ERR this cluster does not wait for these keys: it has them already, or it comes from another restore",
@@ -26,31 +29,45 @@ const AFTER_FAILURE: CommandError =
 
 /// Stores chunk `number` of the restore with this ID.
 pub async fn load_keys(node: &Rc<Gateway>, id: &[u8], number: u64, chunk: &[u8]) -> Result<(), CommandError> {
-    read_barrier(node, [0]).await?;
-    let setting =
-        node.replica.with_keyspace(|k| k.metadata().get(PENDING_KEYS_SETTING).cloned()).unwrap_or_default();
-    let next = setting
-        .strip_prefix(id)
-        .and_then(|rest| str::from_utf8(rest.strip_prefix(b" ")?).ok()?.parse::<u64>().ok());
-    match next.ok_or(NOT_EXPECTED)? {
-        next if number < next => return Ok(()),
-        next if number > next => return Err(AFTER_FAILURE),
-        _ => {}
-    }
-    let (steps, name) = (open_chunk(chunk, number).ok_or(DAMAGED)?, PENDING_KEYS_SETTING.as_bytes());
+    let next = next_chunk(node, id).await?;
+    let steps = match number.cmp(&next) {
+        _ if chunk.eq_ignore_ascii_case(ABANDON) => {
+            tracing::warn!(
+                next,
+                "the load of the restored keys is abandoned: the keys from this chunk on are missing"
+            );
+            Vec::new()
+        }
+        Ordering::Less => return Ok(()),
+        Ordering::Greater => return Err(AFTER_FAILURE),
+        Ordering::Equal => open_chunk(chunk, number).ok_or(DAMAGED)?,
+    };
+
+    let name = PENDING_KEYS_SETTING.as_bytes();
     let answer = if steps.is_empty() {
         node.replica.write_internal(&[b"\0directory.remove", name]).await
     } else {
         store(node, &steps).await?;
-        node.replica
-            .write_internal(&[
-                b"\0directory.set",
-                name,
-                &[id, format!(" {}", number + 1).as_bytes()].concat(),
-            ])
-            .await
+
+        // Another connection may have continued or ended the load meanwhile. The cluster must not go back to waiting.
+        if next_chunk(node, id).await? != number {
+            return Ok(());
+        }
+        let progress = [id, format!(" {}", number + 1).as_bytes()].concat();
+        node.replica.write_internal(&[b"\0directory.set", name, &progress]).await
     };
     if answer.starts_with(b"-") { Err(error_of(&answer)) } else { Ok(()) }
+}
+
+/// The number of the chunk that the cluster waits for.
+async fn next_chunk(node: &Rc<Gateway>, id: &[u8]) -> Result<u64, CommandError> {
+    read_barrier(node, [0]).await?;
+    let setting =
+        node.replica.with_keyspace(|k| k.metadata().get(PENDING_KEYS_SETTING).cloned()).unwrap_or_default();
+    setting
+        .strip_prefix(id)
+        .and_then(|rest| str::from_utf8(rest.strip_prefix(b" ")?).ok()?.parse().ok())
+        .ok_or(NOT_EXPECTED)
 }
 
 /// Executes these steps, each in the log of its key.

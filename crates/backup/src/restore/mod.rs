@@ -51,12 +51,15 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
         );
         let (source, condition) = open_source(&env, command)?;
         let (state, keys) = keys_file::write(&env, source, target(command), path)?;
-        let (found, path) = (summary(&state, keys, condition), path.display());
+        let found = summary(&state, keys, condition);
+        // The file fits only this attempt, and would make the next one fail.
+        let created = create_cluster(&env, state, dir, predecessor)
+            .inspect_err(|_| drop(std::fs::remove_file(path)))?;
         writeln!(
             io::stdout(),
-            "{found}\n{}\nThe cluster starts without keys. When all nodes have joined and the shards are spread, load the keys: \
-             redis-cli --pipe --pipe-timeout 0 < {path}",
-            create_cluster(&env, state, dir, predecessor)?
+            "{found}\n{created}\nThe cluster starts without keys, and replies LOADING. When all nodes have joined and the shards are \
+             spread, load the keys: redis-cli --pipe --pipe-timeout 0 < {}",
+            path.display()
         )?;
         return Ok(ExitCode::SUCCESS);
     }

@@ -9,7 +9,7 @@ use quorate_replica::{Consensus, NodeId, SurvivingCopy};
 
 use crate::membership::Cluster;
 
-/// A log that cannot elect a leader.
+/// A log that cannot elect a leader with data.
 #[derive(Debug, Clone)]
 pub struct LostLog {
     /// Its number.
@@ -20,6 +20,8 @@ pub struct LostLog {
     pub copies: Vec<SurvivingCopy>,
     /// What all reachable nodes know of it.
     survivors: Vec<SurvivingCopy>,
+    /// The witness with the most recent log, if that does not reach back to the data node that would have to continue from it.
+    witness_ahead: Option<NodeId>,
 }
 
 impl LostLog {
@@ -34,19 +36,51 @@ impl LostLog {
     pub fn seen(&self) -> u64 {
         self.survivors.iter().map(|copy| copy.seen).max().unwrap_or(0)
     }
+
+    /// Checks that the log would not end up with a witness as its leader for good.
+    pub(crate) fn check_witness(&self) -> Result<(), String> {
+        let (Some(witness), Some(data)) = (self.witness_ahead, self.copies.iter().find(|copy| copy.has_data))
+        else {
+            return Ok(());
+        };
+        Err(format!(
+            "witness {witness} has the most recent entries of log {}, but they do not reach back to a surviving data node. Start a node \
+             that has the current data. If none is left, restore a backup, or stop the witness and name it as lost too: the log then \
+             continues from node {}, and loses at least {} entries",
+            self.log,
+            data.node,
+            self.seen() - data.last.1
+        ))
+    }
+}
+
+/// The node with the most recent of the `copies`, if it cannot update any of the data nodes that `may_lead`.
+fn witness_ahead(copies: &[SurvivingCopy], may_lead: impl Fn(NodeId) -> bool) -> Option<NodeId> {
+    if is_injected(Bug::RecoveryIgnoresWitnessGap) {
+        return None;
+    }
+    let best_data = copies.iter().find(|copy| copy.has_data && may_lead(copy.node))?;
+    let best = copies.iter().find(|copy| may_lead(copy.node))?;
+    (!best.can_update(best_data)).then_some(best.node)
+}
+
+/// Whether a log has a leader that can serve clients.
+async fn has_data_leader(log: &Consensus) -> bool {
+    let view = log.view();
+    view.leader.is_some_and(|id| !view.is_witness(id)) && log.is_current().await
 }
 
 impl Cluster {
-    /// The logs that have no leader, and whose reachable voters cannot elect one.
+    /// The logs that have no leader with data, and whose reachable voters cannot elect one.
     pub async fn lost_logs(&self) -> Vec<LostLog> {
         join_all(self.groups().iter().map(|log| self.survey(log))).await.into_iter().flatten().collect()
     }
 
     async fn survey(&self, log: &Consensus) -> Option<LostLog> {
-        if log.is_current().await {
+        if has_data_leader(log).await {
             // A leader's lease outlasts its majority for a moment.
             clock::sleep(log.timing().election.1).await;
-            if log.is_current().await {
+            if has_data_leader(log).await {
                 return None;
             }
         }
@@ -73,14 +107,19 @@ impl Cluster {
             && voters
                 .iter()
                 .all(|set| set.iter().filter_map(of).filter(|copy| copy.is_trusted).count() * 2 > set.len());
+        // A forced membership can make any copy a voter, whereas an election is among the present voters.
+        let witness_ahead =
+            witness_ahead(&copies, |id| !can_elect || voters.iter().any(|set| set.contains(&id)));
         let mut missing: Vec<_> = voters.into_iter().flatten().filter(|id| of(id).is_none()).collect();
         missing.sort_unstable();
         missing.dedup();
-        (!can_elect).then(|| LostLog { log: log.shard().0 as usize, missing, copies, survivors })
+        let is_lost = !can_elect || witness_ahead.is_some();
+        is_lost.then(|| LostLog { log: log.shard().0 as usize, missing, copies, survivors, witness_ahead })
     }
 
     /// Checks that this node can continue each of these logs.
     pub(crate) fn check_copies(&self, logs: &[LostLog]) -> Result<(), String> {
+        logs.iter().try_for_each(LostLog::check_witness)?;
         for LostLog { log, copies, survivors, .. } in logs {
             if !copies.iter().any(|copy| copy.has_data && !copy.is_loading)
                 && let Some(SurvivingCopy { node, .. }) = survivors.iter().find(|copy| copy.is_loading)

@@ -45,7 +45,7 @@ impl Inner {
     }
 
     /// The numbers and views of the shards that have their own placement.
-    fn placed(&self) -> Vec<(u32, RaftView)> {
+    pub(crate) fn placed(&self) -> Vec<(u32, RaftView)> {
         let prefs = self.prefs();
         self.shards
             .open()

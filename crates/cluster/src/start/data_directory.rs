@@ -42,7 +42,7 @@ pub(crate) fn check_existing(env: &Env, args: &StartArgs) -> io::Result<()> {
         && !Identity::is_member(env, &args.data_dir)?
     {
         return Err(refused(format!(
-            "this node was removed from its cluster and has no node to join: give --join, or empty {} to create a new cluster",
+            "this node was removed from its cluster and has no node to join: give --join, or use another directory than {} to create a new cluster",
             args.data_dir.display()
         )));
     }
@@ -51,7 +51,7 @@ pub(crate) fn check_existing(env: &Env, args: &StartArgs) -> io::Result<()> {
     }
     Err(refused(format!(
         "{} holds no data of a node, but --existing requires it. Is its disk mounted? If the data is lost, remove the node from its \
-         cluster (QUORATE NODE REMOVE) and start it with --join instead of --existing",
+         cluster (QUORATE NODE REMOVE) and start it with --join instead of --existing. If no other node has the data, restore a backup",
         args.data_dir.display()
     )))
 }
@@ -71,9 +71,9 @@ pub(crate) fn check_identity_exists(env: &Env, dir: &Path) -> io::Result<()> {
     };
     Err(refused(format!(
         "{} holds {data} and no identity. If a restore was interrupted, empty the directory and restore again. If the file \
-         `identity` was lost, put it back; otherwise remove the node from its cluster (QUORATE NODE REMOVE), empty the directory and \
-         start it with --join",
-        dir.display()
+         `identity` was lost, put it back. {}",
+        dir.display(),
+        quorate_replica::REPLACE_NODE_ADVICE
     )))
 }
 

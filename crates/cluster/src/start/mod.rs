@@ -352,9 +352,9 @@ async fn open_log(
 
 fn data_loss_error(args: &StartArgs, what: &str) -> io::Error {
     let text = format!(
-        "{what}. Acknowledged writes may be missing on this node; the other replicas have them: run QUORATE NODE \
-         REMOVE on another member, empty {} and start this node with --join",
-        args.data_dir.display()
+        "{what}. Acknowledged writes may be missing in {}. {}",
+        args.data_dir.display(),
+        quorate_replica::REPLACE_NODE_ADVICE
     );
     io::Error::new(io::ErrorKind::InvalidData, text)
 }

@@ -11,7 +11,8 @@ use quorate_replica::{Consensus, NodeId, Timeline};
 
 use super::survey::Survey;
 use super::{INTERVAL, REQUEST_TIMEOUT};
-use crate::membership::Cluster;
+use crate::membership::{Cluster, has_data_in_each_majority};
+use crate::shards::quorum_loss::LostLog;
 
 /// How long the nodes may take to join the timeline, and the logs to elect their leaders on it.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -78,6 +79,8 @@ impl Cluster {
             let is_last = began.elapsed() > LEADER_TIMEOUT;
             let survey = self.inner.survey(REQUEST_TIMEOUT, |_| false).await;
             check_recovery(&survey, lost, !logs.is_empty()).map_err(unchanged)?;
+            // A witness that leads would pass for a working leader below.
+            logs.iter().try_for_each(LostLog::check_witness).map_err(unchanged)?;
             let serving = survey
                 .reports()
                 .find(|report| report.has_leader && is_first_lost)
@@ -98,7 +101,20 @@ impl Cluster {
         check_other_region(&survey, self.node_id(), lost).map_err(unchanged)?;
         // The fork fences the lost nodes for good, so every refusal must precede it.
         self.check_copies(&logs).map_err(unchanged)?;
+        if !is_first_lost {
+            self.check_remaining_voters(lost).map_err(unchanged)?;
+        }
         self.fork(&survey, lost).await
+    }
+
+    /// Checks that ordinary membership changes can remove the `lost` voters from log 0, which still has its majority.
+    fn check_remaining_voters(&self, lost: &[NodeId]) -> Result<(), String> {
+        let view = self.consensus().view();
+        let remaining = Vec::from_iter(view.voters.iter().copied().filter(|id| !lost.contains(id)));
+        if has_data_in_each_majority(&view, &remaining) {
+            return Ok(());
+        }
+        Err("witnesses alone would be a majority of the voters. Add a data node, and remove a lost one with QUORATE NODE REMOVE".to_owned())
     }
 
     /// Starts a timeline without the `lost` members, and returns once all others that are in the survey have joined it.

@@ -65,6 +65,8 @@ struct NodeShared {
     clock: Option<Arc<Clock>>,
     /// The peers of shard 0.
     peers: Option<Peers>,
+    /// When the lease promises of this node's earlier runs have ended.
+    promises_end: Option<quorate_env::Instant>,
     limiter: Arc<ConnectionLimiter>,
     disk_space: Arc<LocalDiskSpace>,
     shards: ShardServers,

@@ -18,6 +18,8 @@ use crate::types::{Entry, Member, Membership, NodeId, Vote, log_id, term_of};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const FORCE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The cluster version whose binaries answer [`Request::LastPurged`].
+const LAST_PURGED_SINCE_LEVEL: u16 = 9;
 
 /// What a reachable node has of a shard.
 #[derive(Debug, Clone)]
@@ -37,6 +39,22 @@ pub struct SurvivingCopy {
     /// Whether it is loading a snapshot, which may change `has_data`.
     pub is_loading: bool,
     pub(super) term: u64,
+    /// The term and the index of the last entry that a witness has purged. `None` for other nodes, and for older releases.
+    purged: Option<(u64, u64)>,
+}
+
+impl SurvivingCopy {
+    /// Whether this node can certainly bring `other` up to its own last entry. A witness has no snapshot to send, only its log.
+    #[must_use]
+    pub fn can_update(&self, other: &Self) -> bool {
+        let (purged_term, purged_index) = self.purged.unwrap_or(self.last);
+        self.has_data || (other.last.0 >= purged_term && other.last.1 >= purged_index)
+    }
+}
+
+/// The term and the index of the last entry that log compaction has removed.
+pub(super) fn last_purged(raft: &Raft) -> (u64, u64) {
+    raft.metrics().borrow_watched().purged.map_or((0, 0), |id| (term_of(&id), id.index))
 }
 
 impl Consensus {
@@ -64,7 +82,21 @@ impl Consensus {
             voters: log.voters,
             is_loading: copy.is_loading,
             term: log.term,
+            purged: if self.view().is_witness(node) { self.last_purged_on(node).await } else { None },
         })
+    }
+
+    async fn last_purged_on(&self, node: NodeId) -> Option<(u64, u64)> {
+        if node == self.identity.node_id() {
+            return Some(last_purged(&self.raft));
+        }
+        if self.identity.max_level_of(node) < LAST_PURGED_SINCE_LEVEL {
+            return None;
+        }
+        match self.call(node, Request::LastPurged, STATUS_TIMEOUT).await {
+            Ok(Response::LastPurged(purged)) => Some(purged),
+            _ => None,
+        }
     }
 
     /// Makes `voters` the shard's voters, and removes the `lost` members. The log of `best`, which must be among the voters, continues.

@@ -63,11 +63,30 @@ pub(crate) struct Leadership {
 }
 
 impl Leadership {
-    /// The length of the lease on openraft's clock, and that clock's change count.
+    /// The length of the lease on openraft's clock, and the value of [`Self::lease_changes`] for which it is valid.
     fn lease(&self) -> (Duration, u64) {
-        let lease = self.timing.election.1.mul_f64(1.0 - self.timing.drift);
-        let lease = if is_injected(Bug::NoLeaseMargin) { self.timing.election.1 } else { lease };
-        self.raft_clock.lease(if self.timing.lease_reads { lease } else { Duration::ZERO })
+        let promise_changes = self.peers.promises.changes();
+        let (length, clock_changes) = self.raft_clock.lease(self.real_lease());
+        (length, promise_changes + clock_changes)
+    }
+
+    /// The length of the lease in real time.
+    fn real_lease(&self) -> Duration {
+        if !self.timing.lease_reads {
+            return Duration::ZERO;
+        }
+        if is_injected(Bug::NoLeaseMargin) {
+            return self.timing.election.1;
+        }
+        if is_injected(Bug::LeaseIgnoresPromises) {
+            return self.timing.election.1.mul_f64(1.0 - self.timing.drift);
+        }
+        self.peers.promises.lease()
+    }
+
+    /// Counts the events that may have shortened the lease.
+    fn lease_changes(&self) -> u64 {
+        self.peers.promises.changes() + self.raft_clock.changes()
     }
 
     /// Whether the lease proves that no node has a later state than the one after this entry. An entry of the leader's own term follows all
@@ -80,7 +99,7 @@ impl Leadership {
             voters.all(|id| *id == metrics.id)
         };
         let has_lease = metrics.last_quorum_acked.is_some_and(|at| self.raft_clock.now() < at.0 + age)
-            && self.raft_clock.changes() == changes;
+            && self.lease_changes() == changes;
         (metrics.state, metrics.current_term) == (ServerState::Leader, term)
             && (has_lease || is_only_voter() || is_injected(Bug::InlineReadAfterLease))
             && (self.announced.committed.load(Ordering::SeqCst) <= index
@@ -101,7 +120,7 @@ impl Leadership {
             let (age, changes) = self.lease();
             let option = LinearizerOption::new(Some(age), true).with_wait_timeout(self.timing.election.1);
             let linearizer = self.raft.get_read_linearizer(option).await.map_err(|e| e.to_string())?;
-            if self.raft_clock.changes() == changes {
+            if self.lease_changes() == changes {
                 return Ok(linearizer.read_log_id().index());
             }
         }

@@ -8,6 +8,7 @@
 //! | `rpc_server` | serves the requests of other nodes |
 //! | `forwarder` | sends a gateway node's batches to the leader |
 //! | `leader_lease` | the leader lease and the quorum check |
+//! | `stored_promise` | keeps a voter's lease promise across a restart with other timeouts |
 //! | `heartbeat` | heartbeat coalescing across shards |
 //! | `large_writes` | responses to heartbeats while a follower writes large entries |
 //! | `learner_sync` | keeps entries from learners until the leader has fsynced them |
@@ -53,6 +54,7 @@ pub(crate) mod shard_bootstrap;
 pub(crate) mod shard_group;
 pub(crate) mod shard_hosts;
 pub(crate) mod state_machine;
+mod stored_promise;
 pub(crate) mod timelines;
 pub(crate) mod witness;
 

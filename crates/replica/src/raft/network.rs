@@ -336,7 +336,13 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 }
             };
             tokio::spawn(adaptive_timeouts::scope(self.raft_clock.clone(), pump));
-            Ok(response_stream(rx, unprocessed).fuse().boxed())
+            let promises = self.peers.promises.clone();
+            let responses = response_stream(rx, unprocessed).inspect(move |response| {
+                if response.is_ok() {
+                    promises.record_acknowledgement(target, run);
+                }
+            });
+            Ok(responses.fuse().boxed())
         })
     }
 

@@ -85,13 +85,17 @@ impl RpcServer {
 
     /// Whether this node has every committed entry of its shard, whatever the log of node `id` contains.
     async fn can_do_without(&self, id: NodeId) -> bool {
+        // A witness may lead although no other data node can catch up from it. Then node `id` has the only current copy.
+        if self.identity.is_witness() {
+            return false;
+        }
         let is_pair = {
             let metrics = self.raft.metrics();
             let voters = metrics.borrow_watched().membership_config.membership().get_joint_config().clone();
             // Every majority of two voters contains both, so there can be no leader now.
             voters == [BTreeSet::from([id, self.identity.node_id()])]
         };
-        let is_complete = is_pair && self.trust.is_trusted() && !self.identity.is_witness();
+        let is_complete = is_pair && self.trust.is_trusted();
         is_complete || self.leadership.read_index().await.is_ok() || is_injected(Bug::DiscardWithoutLeader)
     }
 }

@@ -22,7 +22,7 @@ use tokio::sync::{mpsc, oneshot};
 use super::Raft;
 use super::consensus::{ClusterHandler, Proposer, matched};
 use super::divergence::DigestHistory;
-use super::forced_membership::force;
+use super::forced_membership::{force, last_purged};
 use super::history::History;
 use super::large_writes::{self, LargeWrites};
 use super::leader_lease::Leadership;
@@ -470,6 +470,7 @@ impl RpcServer {
                 is_restarting: self.identity.integrity().is_restarting(),
                 is_copy: self.snapshots.is_unconfirmed_copy(),
             },
+            Request::LastPurged => Response::LastPurged(last_purged(&self.raft)),
             Request::Force(r) => force(&self.raft, &self.trust, r)
                 .await
                 .map_or_else(Response::Failed, |()| Response::Done(String::new())),

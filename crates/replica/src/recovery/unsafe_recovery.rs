@@ -163,6 +163,17 @@ pub struct PartialTransaction {
 pub fn consistent_cut(env: &Env, dir: &Path, point: Option<RecoveryPoint>) -> io::Result<ConsistentCut> {
     let (log, mut ends) = (point_in_time::open_log_read_only(env, dir)?, ConsistentCut::default());
     if shard_count(&log) == 1 {
+        // After the recovery, no peer can supply a snapshot any more.
+        let end = point.map_or(u64::MAX, |point| point.entry);
+        if let Some(damage) = super::repair::snapshots::damage_that_needs_a_peer(env, dir, &log, SHARD, end)?
+        {
+            let damage = damage.to_string();
+            let why = format!(
+                "{}. Use the data directory of another node, or restore a backup",
+                damage.trim_end_matches(['.', ' '])
+            );
+            return Err(refused(dir, &why));
+        }
         return point
             .map_or(Ok(()), |point| point_in_time::check_rollback(env, dir, &log, point))
             .map(|()| ends);

@@ -19,7 +19,7 @@ use quorate_env::Instant;
 const REAL: u64 = 100;
 /// The maximum slowdown, which suits round trips of 2 s.
 const SLOWEST: u64 = 40 * REAL;
-/// After a change, leases use the greater slowdown for this long. The clock speeds up only after the network has been fast for this long.
+/// The clock speeds up only after the network has been fast for this long.
 const HOLD_TIME: Duration = Duration::from_secs(5);
 
 /// The clock that one openraft instance reads.
@@ -31,6 +31,8 @@ pub(crate) struct RaftClock {
     changes: AtomicU64,
     /// The longest round trip that openraft's timeouts suit.
     nominal_round_trip: Duration,
+    /// After a change, leases use the greater slowdown for this long. No lease from before the change lasts longer.
+    lease_hold_time: Duration,
 }
 
 struct State {
@@ -69,6 +71,7 @@ impl RaftClock {
             is_real: AtomicBool::new(true),
             changes: AtomicU64::new(0),
             nominal_round_trip: lease.saturating_sub(heartbeat) / 3,
+            lease_hold_time: lease.max(HOLD_TIME),
         })
     }
 
@@ -123,7 +126,7 @@ impl RaftClock {
         state.real = now;
         let before = if now < state.until { state.recent_max } else { REAL };
         state.recent_max = before.max(state.slowdown).max(wanted);
-        (state.slowdown, state.until, state.faster_since) = (wanted, now + HOLD_TIME, None);
+        (state.slowdown, state.until, state.faster_since) = (wanted, now + self.lease_hold_time, None);
         self.is_real.store(false, Ordering::Release);
         self.changes.fetch_add(1, Ordering::Release);
     }
@@ -271,6 +274,16 @@ mod tests {
             "part of the lease may have run at the slower speed"
         );
         assert_eq!(at(11_001, || raft_clock.lease(171 * MS)), (171 * MS, 2));
+    }
+
+    #[test]
+    fn a_lease_that_outlasts_the_hold_time_is_not_prolonged_by_a_faster_clock() {
+        let lease = 9_000 * MS;
+        let raft_clock = at(0, || RaftClock::new(Duration::ZERO, lease));
+        at(0, || raft_clock.adapt(lease));
+        at(1, || raft_clock.adapt(MS));
+        at(6_000, || raft_clock.adapt(MS));
+        assert!(at(12_000, || raft_clock.now() > Instant::from_nanos(0) + raft_clock.lease(lease).0));
     }
 
     #[tokio::test]

@@ -18,6 +18,7 @@ use tokio::task::AbortHandle;
 use super::frame::{MESSAGE_BYTES_MAX, MessageReader, MessageWriter};
 use super::handshake::{self, PeerInfo};
 use super::messages::{Request, Response};
+use super::peer_promises::PeerPromises;
 use super::rejection::Rejection;
 use super::round_trip::RoundTripEstimator;
 use super::subscribers::ClusterSubscribers;
@@ -160,6 +161,7 @@ pub(crate) struct Peers {
     subscriber_counts: ClusterSubscribers,
     /// Receives the samples of the peers' clocks.
     clock: Arc<Clock>,
+    pub(crate) promises: Arc<PeerPromises>,
 }
 
 /// The address of a member and the control connection to it, shared by all shards.
@@ -190,10 +192,10 @@ struct Peer {
 }
 
 impl Peers {
-    pub(crate) fn new(dialer: Dialer, clock: Arc<Clock>) -> Self {
+    pub(crate) fn new(dialer: Dialer, clock: Arc<Clock>, promises: Arc<PeerPromises>) -> Self {
         let (links, routes, places, subscriber_counts) = Default::default();
         let first = dialer.identity.clone();
-        Self { dialer, first, links, routes, reported_addrs: places, subscriber_counts, clock }
+        Self { dialer, first, links, routes, reported_addrs: places, subscriber_counts, clock, promises }
     }
 
     /// Creates the peers of another shard, sharing the routes.
@@ -201,7 +203,7 @@ impl Peers {
         Self {
             first: self.first.clone(),
             routes: self.routes.clone(),
-            ..Self::new(dialer, self.clock.clone())
+            ..Self::new(dialer, self.clock.clone(), self.promises.clone())
         }
     }
 
@@ -262,6 +264,7 @@ impl Peers {
             rejection: rejection.clone(),
             round_trip: estimator.clone(),
             clock: self.clock.clone(),
+            promises: self.promises.clone(),
         });
         let route = Arc::new(Route { addr, control, is_down, rejection, round_trip: estimator });
         routes.insert(to, Arc::downgrade(&route));
@@ -405,7 +408,12 @@ impl Peers {
         {
             return Err(io::ErrorKind::NotConnected.into());
         }
-        self.dialer.dial(to, &self.addr_of(to)?, class).await
+        let connection = self.dialer.dial(to, &self.addr_of(to)?, class).await?;
+        if class == Class::Snapshot {
+            // The response to a snapshot renews the lease as of the start of the transfer.
+            self.promises.record_acknowledgement(to, connection.run);
+        }
+        Ok(connection)
     }
 }
 
@@ -434,6 +442,7 @@ struct Link {
     rejection: Rejection,
     round_trip: RoundTripEstimator,
     clock: Arc<Clock>,
+    promises: Arc<PeerPromises>,
 }
 
 /// The control connection to one peer. It reconnects when it breaks. Responses may arrive in any order.
@@ -475,7 +484,7 @@ impl ControlConnection {
 }
 
 async fn run_rpc(link: Link, mut calls: mpsc::Receiver<Call>) {
-    let Link { dialer, to, addr, is_down, rejection, round_trip: estimator, clock } = link;
+    let Link { dialer, to, addr, is_down, rejection, round_trip: estimator, clock, promises } = link;
     let mut refused = String::new();
     while let Some(first) = calls.recv().await {
         let target = addr.lock().expect("not poisoned").clone();
@@ -488,6 +497,7 @@ async fn run_rpc(link: Link, mut calls: mpsc::Receiver<Call>) {
                 let run = connection.run;
                 let note =
                     |call: &PendingCall, ControlResponse { group, response, shown_ms }: ControlResponse| {
+                        promises.record_response(to, run, &response);
                         if let Some(shown_ms) = shown_ms.filter(|_| call.shard_identity.is_none()) {
                             clock.record_peer_clock(to, shown_ms, call.sent.elapsed());
                         }

@@ -130,6 +130,8 @@ pub(crate) enum Request {
         is_pre_vote: bool,
         history: Box<HistoryReport>,
     },
+    /// The last entry that log compaction has removed. Only for binaries that support cluster version 9.
+    LastPurged,
 }
 
 impl Request {
@@ -326,6 +328,8 @@ pub(crate) enum Response {
     SnapshotPhase(SnapshotPhase),
     Cursor(CursorResponse),
     History(Box<HistoryReport>),
+    /// A term and an index.
+    LastPurged((u64, u64)),
 }
 
 /// The leader's response to a read index request.

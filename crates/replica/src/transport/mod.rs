@@ -12,6 +12,7 @@
 //! | `retired_secrets` | reaches former members that have missed a rotation |
 //! | `client` | outgoing connections and requests; the server is `raft::rpc_server` |
 //! | `keepalive`, `round_trip` | dead-peer detection and round-trip times |
+//! | `peer_promises` | limits the leader lease to what the peers have promised |
 //! | `identify` | asks which node is at an address |
 //! | `repair` | fetches a good copy of damaged data |
 //! | `bootstrap`, `bootstrap_guard` | checks that prevent bootstrapping a second cluster |
@@ -33,6 +34,7 @@ mod keyring;
 #[cfg(test)]
 pub(crate) mod malformed_tests;
 pub(crate) mod messages;
+pub(crate) mod peer_promises;
 mod pipe;
 pub(crate) mod publish;
 pub(crate) mod regions;

@@ -44,6 +44,7 @@ const MEMBER_FILES: &[&str] = &[
     "answered",
     "carrying-out",
     "peers",
+    "lease-promise",
     "quarantine",
 ];
 /// The delay between attempts to change the membership.

@@ -183,6 +183,9 @@ impl Node {
 }
 
 async fn create_backup(node: &Rc<Node>) -> Result<Backup, CommandError> {
+    if node.cluster.lacks_keys() {
+        return Err(crate::dispatch::LACKS_KEYS);
+    }
     for _ in 0..TRIES.0 {
         let shards = node.shards.all().to_vec();
         // The backup must contain every write that any node has acknowledged.

@@ -71,6 +71,7 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
     let outcome = match args[..] {
         _ if !node.is_ready() => Err(LOADING),
         _ if node.is_witness => Err(WITNESS),
+        _ if node.cluster.lacks_keys() => Err(crate::dispatch::LACKS_KEYS),
         [b"HELLO", _, theirs] if theirs.len() <= NONCE_BYTES_MAX => hello(&node, &connection, theirs),
         [b"PROOF", proof] => check_proof(&node, &connection, proof),
         _ if !is_trusted => Err(UNPROVED),

@@ -41,6 +41,7 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
         }
         (Some("wait"), 3) => return admin::wait_for_region(&node, &connection, &args[2..]).await,
         (Some("writers" | "conflicts" | "join" | "leave"), _) if !node.is_ready() => Err(LOADING),
+        (Some("join"), _) if node.cluster.lacks_keys() => Err(crate::dispatch::LACKS_KEYS),
         (Some("writers"), 1) => {
             return connection.reply(&mut |reply| active_regions::list_writers(&node, reply));
         }

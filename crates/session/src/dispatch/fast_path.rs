@@ -209,6 +209,7 @@ impl State {
         let is_node_plain = !node.shards.is_multi_shard()
             && node.is_ready()
             && !node.is_witness
+            && !node.cluster.lacks_keys()
             && node.origins.is_none()
             && !node.stats.monitors.is_active()
             && !node.is_paused(|| true)

@@ -186,6 +186,55 @@ fn transfer_goes_unnoticed(seed: u64) -> Vec<Violation> {
     lab.check_history(&[1, 2, 3])
 }
 
+const LONG_TIMEOUTS: &[(&str, &str)] = &[("election-timeout-min", "1500"), ("election-timeout-max", "2000")];
+
+/// Restarts these nodes with long timeouts, and lets node 1 lead.
+fn lab_with_long_timeouts(seed: u64, nodes: &[usize]) -> Lab {
+    let mut lab = Lab::new(seed, 3, Settings::default());
+    for &n in nodes {
+        lab.hand_over(n % 3 + 1);
+        lab.c.crash(n);
+        lab.c.start_with(n, LONG_TIMEOUTS);
+        lab.run_for(3 * SECOND);
+    }
+    lab.hand_over(1);
+    let line = lab.connect(1);
+    lab.write(line, "r");
+    lab.run_for(3 * SECOND);
+    lab
+}
+
+/// Node 1 is cut off and reads, while the others elect a leader and write.
+fn read_on_former_leader(mut lab: Lab) -> Vec<Violation> {
+    lab.run_for(1200 * MS);
+    let (reader, writer) = (lab.connect(1), lab.connect(2));
+    lab.write(writer, "r");
+    lab.run_for(MS);
+    lab.send(reader, Operation::Get, "r");
+    lab.run_for(100 * MS);
+    lab.heal();
+    lab.run_for(5 * SECOND);
+    lab.check_history(&[1, 2, 3])
+}
+
+/// In a rolling change, only the leader has the longer timeouts so far.
+fn leader_has_longer_timeouts(seed: u64) -> Vec<Violation> {
+    let mut lab = lab_with_long_timeouts(seed, &[1]);
+    lab.isolate(1);
+    read_on_former_leader(lab)
+}
+
+/// The voters restart with shorter timeouts, twice, during a lease that rests on their longer ones.
+fn voters_restart_with_shorter_timeouts(seed: u64) -> Vec<Violation> {
+    let mut lab = lab_with_long_timeouts(seed, &[1, 2, 3]);
+    lab.isolate(1);
+    for _ in 0..2 {
+        [2, 3].into_iter().for_each(|n| lab.c.restart(n));
+        lab.run_for(100 * MS);
+    }
+    read_on_former_leader(lab)
+}
+
 /// The bug that each scenario is for.
 pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::ReadAfterLease, cut_off_leader, 1),
@@ -195,6 +244,8 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::NoLeaseMargin, lost_voter_with_drift, 3),
     (Bug::StaleResponseExtendsLease, suspended_leader, 8),
     (Bug::VoteAfterRestart, lost_voter_restarts, 16),
+    (Bug::LeaseIgnoresPromises, leader_has_longer_timeouts, 2),
+    (Bug::RestartShortensPromise, voters_restart_with_shorter_timeouts, 2),
     (Bug::ForgetVote, voter_dies_after_its_vote, 8),
     (Bug::FollowerReadWithoutIndex, cut_off_follower, 1),
 ];

@@ -95,8 +95,8 @@ pub(super) const DURABILITY: &[Parameter] = &[
     node("election-timeout-min", milliseconds(20, 599_999), "120").at_start().doc(
         "Sets the lower bound of the Raft election timeout. A follower that does not hear from the leader for a random time between \
          this and `election-timeout-max` starts an election. The timeout grows automatically if round trips between nodes are slow. \
-         It must be the same on all nodes, because the leader lease depends on it: a node with a different value cannot join, and \
-         the leader reports a member that was restarted with one.",
+         It must be the same on all nodes, except during a rolling change: a node with a different value cannot join, and \
+         status warns of a member that was restarted with one.",
     ),
     node("election-timeout-max", milliseconds(21, 600_000), "180").at_start().doc(
         "Sets the upper bound of the Raft election timeout. It must be greater than `election-timeout-min` and the same on all \

@@ -104,6 +104,8 @@ bitflags! {
         const PROBE = 1 << 46;
         /// It only adds to its key, so the replay of lost writes applies it although the key has changed since the fork.
         const ADDITIVE = 1 << 47;
+        /// It reads the keys, although it has neither the flag `READONLY` nor a key argument.
+        const READS_DATASET = 1 << 48;
     }
 }
 

@@ -54,7 +54,7 @@ pub(super) static COMMANDS: &[Command] = &[
 
 static CLUSTER_SUBCOMMANDS: &[Command] = &[
     session(CLUSTER, "cluster|countkeysinslot", 3, flags!(STALE))
-        .props(props!(NOT_IN_SNAPSHOT))
+        .props(props!(READS_DATASET NOT_IN_SNAPSHOT))
         .since("3.0.0")
         .complexity("O(N) in the number of keys")
         .summary("Counts the keys of a slot.")
@@ -69,7 +69,7 @@ static CLUSTER_SUBCOMMANDS: &[Command] = &[
              leader always needs a majority.",
         ),
     session(CLUSTER, "cluster|getkeysinslot", 4, flags!(STALE))
-        .props(props!(NOT_IN_SNAPSHOT))
+        .props(props!(READS_DATASET NOT_IN_SNAPSHOT))
         .since("3.0.0")
         .complexity("O(N) in the number of keys")
         .summary("Lists keys of a slot.")

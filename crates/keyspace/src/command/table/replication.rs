@@ -7,6 +7,7 @@ const SERVER: Family = Family::new(Group::Server, categories!(), props!(PINS));
 
 pub(super) static COMMANDS: &[Command] = &[
     session(SERVER, "psync", -3, flags!(ADMIN NOSCRIPT NO_ASYNC_LOADING NO_MULTI))
+        .props(props!(READS_DATASET))
         .since("2.8.0")
         .summary("Sends all keys, and from then on their changes.")
         .arguments(&[arg("replicationid", "string"), arg("offset", "integer")])
@@ -22,6 +23,7 @@ pub(super) static COMMANDS: &[Command] = &[
             .multiple()])
         .note("Accepts what Redis replicas and redis-cli send before and after PSYNC."),
     session(SERVER, "sync", 1, flags!(ADMIN NOSCRIPT NO_ASYNC_LOADING NO_MULTI))
+        .props(props!(READS_DATASET))
         .summary("As PSYNC, without offsets.")
         .note("Like PSYNC."),
 ];

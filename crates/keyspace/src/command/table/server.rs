@@ -295,7 +295,7 @@ static QUORATE_SUBCOMMANDS: &[Command] = &[
         .arguments(&[arg("position", "string").optional()]),
     session(QUORATE, "quorate|snapshot", -2, flags!(NOSCRIPT))
         .level(7)
-        .props(props!(PINS))
+        .props(props!(READS_DATASET PINS))
         .since("7.2.0")
         .summary("Makes this connection read the whole database as it is now or was at a time, until END.")
         .arguments(&[one_of(

@@ -4,7 +4,6 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
 
 use quorate_env::net::BoxFuture;
 use quorate_env::{Env, Instant, Listener};
@@ -31,11 +30,13 @@ use crate::raft::recovering_voter::LogTrust;
 use crate::raft::regions::RegionLease;
 use crate::raft::rpc_server::{RpcServer, serve};
 use crate::raft::state_machine::{Event, EventSender, StateMachine};
+use crate::raft::stored_promise;
 use crate::runtime::adaptive_timeouts::{self, RaftClock};
 use crate::runtime::seed;
 use crate::snapshot::{SnapshotFile, SnapshotStore};
 use crate::timing::Timing;
 use crate::transport::messages::{LogDoubts, Probe};
+use crate::transport::peer_promises::PeerPromises;
 use crate::transport::{Dialer, Keyring, Peers, Publisher, Shutdown};
 use crate::types::SnapshotMeta;
 
@@ -91,7 +92,9 @@ impl Consensus {
         Box::pin(async move {
             let RaftArgs { env, dir, log, identity, secret, timing, bus, doubts } = start;
             seed::install(env.random.clone());
-            let (shard, node_shared) = (ShardId(0), NodeShared::default());
+            let shard = ShardId(0);
+            let promises_end = Some(stored_promise::renew(&env, identity.dir(), &timing)?);
+            let node_shared = NodeShared { promises_end, ..NodeShared::default() };
             if !doubts.is_trusted() {
                 // The other shards are opened later, and start as recovering too.
                 node_shared.recovering.lock().expect("not poisoned").extend(log.shards());
@@ -197,7 +200,7 @@ impl Consensus {
         let dialer = Dialer { env: env.clone(), identity: identity.clone(), keyring: keyring.clone() };
         let peers = match &node_shared.peers {
             Some(first) => first.of_shard(dialer),
-            None => Peers::new(dialer, clock.clone()),
+            None => Peers::new(dialer, clock.clone(), Arc::new(PeerPromises::new(timing.shared()))),
         };
         let raft_clock = RaftClock::new(timing.heartbeat, timing.election.1);
         let is_silent = Arc::<AtomicBool>::default();
@@ -220,10 +223,13 @@ impl Consensus {
         };
         let alone = storage.is_only_voter.clone();
         // A restarted voter has forgotten its lease promise to the leader, so it waits until any lease has expired (R3).
-        let silence = timing.election.1.mul_f64(1.0 + timing.drift);
+        let mut silence_end = Instant::now() + timing.silence_after_restart();
+        if let Some(end) = node_shared.promises_end.filter(|_| !is_injected(Bug::RestartShortensPromise)) {
+            silence_end = silence_end.max(end);
+        }
         let forgets_promise = is_injected(Bug::VoteAfterRestart);
         let has_voted = (log.vote(shard).is_some() && !forgets_promise) || !doubts.is_trusted();
-        let votes_from = Instant::now() + if has_voted { silence } else { Duration::ZERO };
+        let votes_from = if has_voted { silence_end } else { Instant::now() };
         let trust = Arc::new(LogTrust::new(doubts));
         if !doubts.is_trusted() {
             node_shared.recovering.lock().expect("not poisoned").insert(shard);

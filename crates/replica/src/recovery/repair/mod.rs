@@ -14,7 +14,7 @@
 mod history;
 mod peers;
 mod quarantine;
-mod snapshots;
+pub(super) mod snapshots;
 
 use std::cell::RefCell;
 use std::io;

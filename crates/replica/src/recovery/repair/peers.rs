@@ -13,6 +13,7 @@ use futures_util::stream::FuturesUnordered;
 use quorate_env::{Env, Instant, Listener, Stream, clock, timeout};
 use quorate_log::{ShardId, find_payload};
 
+use crate::advice::REPLACE_NODE_ADVICE;
 use crate::identity::Identity;
 use crate::identity::credentials::HelloExtension;
 use crate::identity::secret::Secret;
@@ -131,9 +132,7 @@ impl RepairPeers {
                 if warned.elapsed() >= WARN_INTERVAL {
                     warned = Instant::now();
                     tracing::warn!(
-                        "no node has provided a good copy yet: {damage}. Start the other nodes. If they serve clients, run QUORATE NODE \
-                         REMOVE on one of them, empty this data directory and start this node with --join. If they are lost, see \
-                         `quorate recover`"
+                        "no node has provided a good copy yet: {damage}. Start the other nodes. {REPLACE_NODE_ADVICE}"
                     );
                 }
                 clock::sleep(RETRY_INTERVAL).await;

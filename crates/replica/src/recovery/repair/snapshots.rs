@@ -37,6 +37,28 @@ fn damage_in(env: &Env, file: &SnapshotFile) -> io::Result<Option<io::Error>> {
     }
 }
 
+/// The damage in a shard's snapshots before entry `end` that a node cannot repair from an older snapshot and its own log. Blocks.
+pub(in crate::recovery) fn damage_that_needs_a_peer(
+    env: &Env,
+    dir: &Path,
+    log: &Log,
+    shard: ShardId,
+    end: u64,
+) -> io::Result<Option<io::Error>> {
+    let mut needed = log.state(shard).purged.map(|(index, _)| index);
+    let mut damage = None;
+    for (last, file) in snapshot_files(env, dir, shard)?.iter().rev().filter(|(last, _)| last.0 < end) {
+        let Some(error) = damage_in(env, file)? else {
+            return Ok(damage.filter(|_| needed > Some(last.0)));
+        };
+        if log.term_of(shard, last.0) != Some(last.1) {
+            needed = needed.max(Some(last.0));
+        }
+        damage.get_or_insert(error);
+    }
+    Ok(damage.filter(|_| needed.is_some()))
+}
+
 /// Makes a shard's log continue from a snapshot that ends at `last`. Entries that contradict the snapshot were never committed.
 async fn align_log(log: &Log, shard: ShardId, last: IndexTerm) -> io::Result<()> {
     let is_purged = log.state(shard).purged.is_some_and(|(purged, _)| purged > last.0);
