@@ -1,4 +1,4 @@
-//! Two data nodes and a witness, after node 2 has missed more log than the witness keeps, and node 1 has failed.
+//! Recoveries, removals and repairs in clusters with witnesses.
 
 use quorate_inject::Bug;
 use quorate_sim::Settings;
@@ -7,10 +7,12 @@ use quorate_sim::checkers::Violation;
 use super::Scenario;
 use super::cross_shard::{ask, say, text};
 use super::lab::{Lab, SECOND};
+use super::repair::{QUARANTINE, damage, disk, write_keys};
 
 pub(super) const SCENARIOS: &[Scenario] =
     &[(Bug::RecoveryIgnoresWitnessGap, the_lost_node_returns_after_a_recovery, 1)];
 
+/// Two data nodes and a witness. Node 2 has missed more log than the witness keeps, and then node 1 has failed.
 fn lab_with_gap(seed: u64) -> Lab {
     let settings = Settings { witnesses: 1, ..Settings::default() };
     let settings = settings
@@ -27,6 +29,7 @@ fn lab_with_gap(seed: u64) -> Lab {
         lab.call_unrecorded(line, &[b"SET", b"large", &[b'x'; 400_000]]);
         lab.write(line, "a");
     }
+    write_keys(&mut lab, 1);
     lab.run_for(3 * SECOND);
     assert!(
         command(&mut lab, 1, "INFO replication").contains("only one copy of the data is left, on node 1")
@@ -98,4 +101,27 @@ fn a_recovery_that_would_leave_a_majority_of_witnesses_is_refused() {
     [2, 3].into_iter().for_each(|n| lab.c.start(n));
     lab.run_for(3 * SECOND);
     assert!(lab.write_on_each(&[2, 3], "a").is_empty());
+}
+
+#[test]
+fn a_recovery_keeps_the_writes_that_a_witness_can_pass_on() {
+    let mut lab = Lab::new(1, 5, Settings { witnesses: 2, ..Settings::default() });
+    lab.c.crash(2);
+    write_keys(&mut lab, 1);
+    [1, 3, 5].into_iter().for_each(|n| lab.c.crash(n));
+    lab.c.start(2);
+    lab.run_for(3 * SECOND);
+    let reply = command(&mut lab, 2, "QUORATE RECOVER ACCEPT-LOSS 1 3 5");
+    assert!(reply.starts_with("Some(Array"), "{reply}");
+    assert!(lab.check_history(&[2]).is_empty());
+}
+
+#[test]
+fn a_leading_witness_does_not_let_the_only_copy_cut_its_log() {
+    let mut lab = lab_with_gap(1);
+    damage(&mut lab, 1, "u:b", 100);
+    lab.c.start(1);
+    lab.run_for(3 * SECOND);
+    assert!(lab.c.view(1).is_none(), "node 1 waits for a repair");
+    assert!(disk(&mut lab, 1).list(QUARANTINE).is_empty());
 }
