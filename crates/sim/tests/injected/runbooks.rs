@@ -61,3 +61,9 @@ fn the_operator_finds_an_older_copy_that_votes_after_a_restart() {
 fn the_operator_finds_an_older_copy_that_is_a_second_writer() {
     find(Bug::CopyIsNotInformed, Promise::OneWriter, 0);
 }
+
+#[test]
+#[ignore = "make operator-bugs"]
+fn the_operator_finds_backups_that_join_two_histories() {
+    find(Bug::BackupTrustsIndex, Promise::Restorable, 0);
+}
