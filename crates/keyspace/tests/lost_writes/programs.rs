@@ -272,7 +272,15 @@ fn violations(seed: u64, has_regions: bool) -> Vec<String> {
     if contents(checked.keyspace()) != contents(&checked.model.keyspace) {
         violations.push("the keys are not those of running the newer and the applied programs".into());
     }
-    if listed.len() != checked.pending.len() {
+    // The file has one write for each program, and then those that complete TTLs.
+    let is_listed = |number: usize| {
+        listed.iter().any(|line| line.starts_with(&format!("-CONFLICT write {}:", number + 1)))
+    };
+    let has_failure = listed.iter().any(|line| !line.starts_with("-CONFLICT write "));
+    if has_failure
+        || (0..lost.len())
+            .any(|number| is_listed(number) != checked.pending.contains_key(&format!("applied:{number:02}")))
+    {
         violations.push(format!("not applied: {:?}, listed: {listed:?}", checked.pending));
     }
 
