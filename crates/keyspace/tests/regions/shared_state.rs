@@ -273,9 +273,6 @@ fn a_ttl_that_has_ended_removes_nothing_newer() {
         ("HSETEX k EX 5 FIELDS 1 f 1", "HINCRBY k f 1", "HPERSIST k FIELDS 1 f", 1, 0),
         ("", "HSETEX k EX 1 FIELDS 1 f 1", "HSET k f 2", 1, 1),
         ("", "SADD k m; SEXPIRE k 1 MEMBERS 1 m", "SADDEX k EX 900 MEMBERS 1 m", 1, 1),
-        ("", "SETNX k a; EXPIRE k 1", "SET k b EX 900", 1, 1),
-        ("", "INCR k; EXPIRE k 1; INCR k", "SET k 1 EX 900", 1, 2),
-        ("", "RPUSH k a; EXPIRE k 1; LPOP k", "RPUSH k b; EXPIRE k 900", 1, 1),
         ("SET k a EX 900", "SET k b EX 1; DEL k", "", 0, 1),
         ("SET k a NX EX 3", "EXPIRE k 900 GT; DELEX k IFEQ a", "SET k b NX EX 100", 1, 1),
         ("HSETEX k EX 3 FIELDS 1 f 1", "HPERSIST k FIELDS 1 f", "", 0, 1),
@@ -292,6 +289,27 @@ fn a_ttl_that_has_ended_removes_nothing_newer() {
             lines.each_ref().map(|lines| Vec::from_iter(lines.split_terminator("; ")));
         let mut group = replayed_with_conflicts(&before, &void, &newer, conflicts);
         assert_eq!(group.read(WEST, "EXISTS k home:k"), exists.to_string(), "{before:?} {void:?} {newer:?}");
+    }
+}
+
+#[test]
+fn a_withheld_ttl_reaches_no_key() {
+    for (void, newer, ttl) in [
+        ("HSET k f 1, GET other; EXPIRE k 900", "SET other 1", "-1"),
+        ("SET k a, GET other; EXPIRE k 900", "SET other 1", "-1"),
+        ("SETNX k a, EXPIRE k 1", "SET k b EX 900", "900"),
+        ("INCR k, EXPIRE k 1, INCR k", "SET k 1 EX 900", "900"),
+        ("RPUSH k a, EXPIRE k 1, LPOP k", "RPUSH k b; EXPIRE k 900", "900"),
+    ] {
+        let mut group = Group::new(2);
+        group.cut(EAST, WEST);
+        void.split(", ").for_each(|lines| _ = group.run(EAST, lines));
+        group.pass(2000, 100);
+        let file = take_over_from_east(&mut group);
+        group.run(WEST, newer);
+
+        assert!(!try_replay(&mut group, &file).is_empty(), "{void}");
+        assert_eq!(group.read(WEST, "TTL k"), ttl, "{void}");
     }
 }
 

@@ -1,6 +1,6 @@
 //! The last expiry time that each key and member got in void changesets.
 //!
-//! An earlier one may have passed by the time of the replay. So every write uses the last expiry time of its *lifetime*, which lasts until the
+//! An earlier one may have passed by the time of the replay. So a write with a TTL uses the last expiry time of its *lifetime*, which lasts until the
 //! key or member is deleted, is replaced or expires.
 
 use std::collections::BTreeMap;

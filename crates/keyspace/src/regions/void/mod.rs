@@ -197,7 +197,11 @@ impl VoidWrites {
 
     fn lines(&mut self, keyspace: &Keyspace, db: usize, key: &[u8], effect: &Effect) -> Vec<Line> {
         let (op, (_, args), rules) = (effect.op(), effect.parse(), &keyspace.settings.rules);
-        let (at, lifetime) = ((db, key.to_vec()), self.expiries.of(db, key, None, self.count));
+        let (at, mut lifetime) = ((db, key.to_vec()), self.expiries.of(db, key, None, self.count));
+        if effect.parse().0 == 0 && op != Op::Ttl {
+            // The later write that gives the key a TTL may be withheld.
+            lifetime.expiry_ms = 0;
+        }
         let expiry_ms = lifetime.expiry_ms;
         let whole = args.first().filter(|_| op == Op::Put).and_then(|whole| take_whole(whole, rules));
         let was_lock = self.locks.remove(&at);
