@@ -1,12 +1,16 @@
 """A cluster from `quorate restore --keys-to` serves no keys until it has loaded them all."""
 
 import re
+import shutil
+import time
 
 import pytest
 from backups import run, warnings
 from cluster import eventually
 from test_health import http
 
+# The seconds for which a node runs alone. On a slow machine, a load merely stalls at an earlier step.
+TURN = 0.08
 REFUSED = [
     "GET balance", "INCRBY balance 5", "SET name second NX", "DBSIZE", "SCAN 0", "FLUSHALL", "WATCH name", "BLPOP list 0", "EVAL return 0",
     "ONCE 1 1 INCR balance", "FT.SEARCH index *", "PSYNC ? -1", "QUORATE SNAPSHOT", "CLUSTER COUNTKEYSINSLOT 0",
@@ -25,6 +29,7 @@ def waiting(make_cluster, tmp_path):
     assert run("backup", "--addr", f"{old.host}:{old.port}", "--to", tmp_path / "backups")[0] == 0
     assert run("restore", tmp_path / "backups", "--data-dir", new.folder / "node1", "--keys-to", tmp_path / "keys")[0] == 0
     node = new.add(join=False)
+    node.cluster = new
     wait_started(node)
     return node
 
@@ -55,3 +60,54 @@ def test_status_names_the_command_that_abandons_the_load(waiting):
     command = eventually(lambda: re.search(r"QUORATE LOAD \w+ 0 ABANDON", warnings(waiting)), "status warns")[0]
     assert waiting.call(*command.split()) == "OK"
     assert waiting.call("INCR", "balance") == 1
+
+
+def read_replies(loader, chunks):
+    with loader.makefile("rb") as replies:
+        return {replies.readline() for _ in range(chunks.count(b"\r\nLOAD\r\n"))}
+
+
+def load(node, chunks):
+    """Returns whether the load has ended."""
+    with node.open_socket(60) as loader:
+        loader.sendall(chunks)
+        read_replies(loader, chunks)
+    return node.call("EXISTS", "name")
+
+
+def run_in_turns(follower, leader, round_trips):
+    """Expects a stopped leader. Leaves both nodes stopped, with the follower's next request unread."""
+    for running, stopped in [(follower, leader), (leader, follower)] * round_trips:
+        time.sleep(TURN)
+        running.stop()
+        stopped.cont()
+    time.sleep(TURN)
+    follower.stop()
+
+
+@pytest.mark.slow_elections
+@pytest.mark.parametrize("round_trips", [1, 3, 4])
+def test_a_stalled_load_changes_nothing_after_another_has_ended(waiting, tmp_path, round_trips):
+    cluster, chunks = waiting.cluster, (tmp_path / "keys").read_bytes()
+    first_chunk = chunks[: chunks.index(b"*5\r\n$7\r\nQUORATE", 1)]
+    shutil.copy(waiting.folder / "cluster-secret", cluster.folder / "cluster-secret")
+    for _ in range(2):
+        wait_started(cluster.add(settings=["write-timeout=120000"]))
+    cluster.wait_voters(3)
+    # The node IDs of a restored cluster continue after that of the old node.
+    leader = cluster.node(eventually(lambda: waiting.status()["leader"], "a node leads") - 1)
+    other, stalled = cluster.others(leader)
+
+    with stalled.open_socket(120) as loader:
+        leader.stop()
+        loader.sendall(first_chunk)
+        run_in_turns(stalled, leader, round_trips)
+        # The unread request is lost, so the stalled node will send it again.
+        leader.kill()
+        leader.launch()
+
+        eventually(lambda: load(other, chunks), "the second load ends", timeout=120)
+        eventually(lambda: other.call("SET", "name", "second"), "a client writes")
+        stalled.cont()
+        read_replies(loader, first_chunk)
+    assert eventually(lambda: other.call("MGET", "balance", "name"), "the cluster serves") == [b"100", b"second"]

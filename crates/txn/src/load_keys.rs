@@ -2,20 +2,25 @@
 //!
 //! Each chunk is one transaction. Log 0 records the number of the next chunk, so a repeated load skips what is done, a failed chunk stops
 //! the later ones, and a finished load cannot overwrite anything. Until the load has finished, sessions refuse commands on keys.
+//!
+//! The transaction checks and advances that number under a lock. If it stalls and loses the lock to another load, it cannot commit (R25).
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::Duration;
 
 use quorate_env::{Instant, clock};
-use quorate_keyspace::{CommandError, PENDING_KEYS_SETTING, open_chunk};
+use quorate_keyspace::{CommandError, PENDING_KEYS_SETTING, open_chunk, progress_step};
 
 use crate::gateway::Gateway;
 use crate::read::read_barrier;
-use crate::two_phase_commit::{Attempt, LockRequest, TxnError, WritesByShard, error_of};
+use crate::two_phase_commit::{Attempt, CONFLICT, LockRequest, TxnError, WritesByShard};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(5);
+/// The lock of the load, in log 0. Locks on slots exclude each other, and this one covers no key.
+const NO_SLOTS: Range<u16> = 0..0;
 /// In place of a chunk, it ends the load without the remaining keys. It is shorter than the checksum of a chunk.
 const ABANDON: &[u8] = b"abandon";
 
@@ -29,34 +34,38 @@ const AFTER_FAILURE: CommandError =
 
 /// Stores chunk `number` of the restore with this ID.
 pub async fn load_keys(node: &Rc<Gateway>, id: &[u8], number: u64, chunk: &[u8]) -> Result<(), CommandError> {
-    let next = next_chunk(node, id).await?;
-    let steps = match number.cmp(&next) {
-        _ if chunk.eq_ignore_ascii_case(ABANDON) => {
-            tracing::warn!(
-                next,
-                "the load of the restored keys is abandoned: the keys from this chunk on are missing"
-            );
-            Vec::new()
-        }
-        Ordering::Less => return Ok(()),
-        Ordering::Greater => return Err(AFTER_FAILURE),
-        Ordering::Equal => open_chunk(chunk, number).ok_or(DAMAGED)?,
-    };
+    let (began, age_ms) = (Instant::now(), node.now_ms());
+    loop {
+        let next = next_chunk(node, id).await?;
+        let steps = match number.cmp(&next) {
+            _ if chunk.eq_ignore_ascii_case(ABANDON) => Vec::new(),
+            Ordering::Less => return Ok(()),
+            Ordering::Greater => return Err(AFTER_FAILURE),
+            Ordering::Equal => open_chunk(chunk, number).ok_or(DAMAGED)?,
+        };
 
-    let name = PENDING_KEYS_SETTING.as_bytes();
-    let answer = if steps.is_empty() {
-        node.replica.write_internal(&[b"\0directory.remove", name]).await
-    } else {
-        store(node, &steps).await?;
-
-        // Another connection may have continued or ended the load meanwhile. The cluster must not go back to waiting.
-        if next_chunk(node, id).await? != number {
-            return Ok(());
+        let mut txn = Attempt::new(node, age_ms);
+        let outcome = store(node, &mut txn, id, next, &steps).await;
+        txn.release(&outcome);
+        match outcome {
+            Err(TxnError::Retry(_)) if began.elapsed() < node.config.write_timeout() => {
+                clock::sleep(RETRY_PAUSE).await
+            }
+            Err(TxnError::Retry(failure)) => return Err(failure.error()),
+            Err(TxnError::Failed(error)) => return Err(error),
+            // Another load has advanced.
+            Err(TxnError::WatchBroken) => {}
+            Ok(()) => {
+                if chunk.eq_ignore_ascii_case(ABANDON) {
+                    tracing::warn!(
+                        next,
+                        "the load of the restored keys is abandoned: the keys from this chunk on are missing"
+                    );
+                }
+                return Ok(());
+            }
         }
-        let progress = [id, format!(" {}", number + 1).as_bytes()].concat();
-        node.replica.write_internal(&[b"\0directory.set", name, &progress]).await
-    };
-    if answer.starts_with(b"-") { Err(error_of(&answer)) } else { Ok(()) }
+    }
 }
 
 /// The number of the chunk that the cluster waits for.
@@ -70,30 +79,33 @@ async fn next_chunk(node: &Rc<Gateway>, id: &[u8]) -> Result<u64, CommandError> 
         .ok_or(NOT_EXPECTED)
 }
 
-/// Executes these steps, each in the log of its key.
-async fn store(node: &Rc<Gateway>, steps: &[(&[u8], &[u8])]) -> Result<(), CommandError> {
-    let (began, age_ms) = (Instant::now(), node.now_ms());
-    loop {
-        let (slot_map, mut locks, mut writes) =
-            (node.shards.slot_map(), BTreeMap::<_, LockRequest<'_>>::new(), WritesByShard::new());
-        for (key, step) in steps {
-            let log = slot_map.shard_of(key);
-            locks.entry(log).or_default().keys.push(key);
-            writes.entry(log).or_default().extend_from_slice(step);
-        }
-        if locks.keys().any(|log| node.shards.opened()[*log].memory_is_short()) {
-            return Err(CommandError::OOM);
-        }
-        let mut txn = Attempt::new(node, age_ms);
-        let outcome = txn.write(&locks, writes).await;
-        txn.release(&outcome);
-        match outcome {
-            Err(TxnError::Retry(_)) if began.elapsed() < node.config.write_timeout() => {
-                clock::sleep(RETRY_PAUSE).await
-            }
-            Err(TxnError::Retry(failure)) => return Err(failure.error()),
-            Err(TxnError::Failed(error)) => return Err(error),
-            Ok(()) | Err(TxnError::WatchBroken) => return Ok(()),
-        }
+/// Executes the steps of chunk `number`, each in the log of its key, if the cluster still waits for it. A chunk without steps ends the load.
+async fn store(
+    node: &Rc<Gateway>,
+    txn: &mut Attempt,
+    id: &[u8],
+    number: u64,
+    steps: &[(&[u8], &[u8])],
+) -> Result<(), TxnError> {
+    txn.prepare(&BTreeMap::from([(0, LockRequest { slots: Some(NO_SLOTS), ..LockRequest::default() })]))
+        .await?;
+    if next_chunk(node, id).await.map_err(TxnError::Failed)? != number {
+        return Err(TxnError::WatchBroken);
     }
+
+    let slot_map = node.shards.slot_map();
+    let mut locks = BTreeMap::<_, LockRequest<'_>>::new();
+    let mut writes = WritesByShard::new();
+    for (key, step) in steps {
+        let log = slot_map.shard_of(key);
+        locks.entry(log).or_default().keys.push(key);
+        writes.entry(log).or_default().extend_from_slice(step);
+    }
+    if locks.keys().any(|log| node.shards.opened()[*log].memory_is_short()) {
+        return Err(TxnError::Failed(CommandError::OOM));
+    }
+    writes.entry(0).or_default().extend(progress_step(id, (!steps.is_empty()).then_some(number + 1)));
+
+    txn.prepare(&locks).await?;
+    txn.commit(txn.time_ms(), writes).await?.await.map_err(|_| CONFLICT)
 }

@@ -40,7 +40,9 @@ pub(crate) async fn run_lock_resolver(node: Rc<Gateway>) {
         if let Some(host) = node.host() {
             host.refresh_routes();
         }
-        if !node.shards.is_multi_shard() {
+        // With one log, only `QUORATE LOAD` takes locks.
+        if !node.shards.is_multi_shard() && node.replica.with_keyspace(|k| k.stale_locks(u64::MAX).is_empty())
+        {
             continue;
         }
         node.shards.count_evictable();

@@ -199,38 +199,6 @@ impl Attempt {
         }
     }
 
-    /// Locks keys and commits writes that do not depend on their values. Returns when all participants have applied them.
-    pub(crate) async fn write(
-        &mut self,
-        wanted: &BTreeMap<usize, LockRequest<'_>>,
-        writes: WritesByShard,
-    ) -> Result<(), TxnError> {
-        let ([(log, locks)], Some(steps)) = (&Vec::from_iter(wanted)[..], writes.values().next()) else {
-            self.prepare(wanted).await?;
-            return self.commit(self.time_ms(), writes).await?.await.map_err(|_| CONFLICT);
-        };
-        // With one entry for both phases, no lock outlives this node. A cluster with one log would not resolve it.
-        let (replica, tid) = (&self.node.shards.opened()[**log], self.tid.to_bytes());
-        let [log, age, time] =
-            [**log as u64, self.age_ms, replica.with_keyspace(Keyspace::time_ms)].map(|n| n.to_string());
-        let mut answer = None;
-        replica.in_one_entry(|| {
-            drop(replica.write_internal(
-                &[&[b"\0hold", &tid[..], log.as_bytes(), age.as_bytes(), b"0"], &locks.keys[..]].concat(),
-            ));
-            answer = Some(replica.write_internal(&[b"\0verdict", &tid, time.as_bytes(), steps]));
-        });
-        let answer = answer.expect("the closure has run").await;
-        // The commit record may exist, and the commit may have been refused after the lock was accepted.
-        spawn_local(finish_participant(replica, self.tid, 1, Vec::new()));
-        spawn_local(acknowledge(replica, self.tid, &[]));
-        match &answer[..] {
-            b"+DONE\r\n" => Ok(()),
-            b"+VOID\r\n" => Err(CONFLICT),
-            error => Err(TxnError::Failed(error_of(error))),
-        }
-    }
-
     /// Releases the locks that no commit record covers.
     ///
     /// A transaction that will retry keeps its priority over younger ones for these keys (R33). Otherwise the release carries its time, so

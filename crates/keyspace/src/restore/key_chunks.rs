@@ -35,6 +35,21 @@ pub fn open_chunk(chunk: &[u8], number: u64) -> Option<Vec<(&[u8], &[u8])>> {
     Some(steps)
 }
 
+/// The step that makes log 0 wait for chunk `next` of a restore. With `None`, it ends the wait.
+#[must_use]
+pub fn progress_step(id: &[u8], next: Option<u64>) -> Vec<u8> {
+    let name = PENDING_KEYS_SETTING.as_bytes();
+    let mut step = Vec::new();
+    match next {
+        Some(next) => {
+            let progress = [id, format!(" {next}").as_bytes()].concat();
+            put_step(&mut step, 0, 0, 0, &[b"\0directory.set", name, &progress]);
+        }
+        None => put_step(&mut step, 0, 0, 0, &[b"\0directory.remove", name]),
+    }
+    step
+}
+
 impl Keyspace {
     /// Removes all keys from a state that will seed a new cluster. Calls `f` with the step that stores each, and whether it is a queue.
     ///
