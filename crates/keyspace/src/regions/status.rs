@@ -81,6 +81,12 @@ impl Regions {
         self.peers_of(region).any(|peer| peer.contradicts(position.closed))
     }
 
+    /// Whether one of these changesets of a region is known to follow a pause, as the first one after a rollback does.
+    #[must_use]
+    pub fn has_paused(&self, region: RegionId, numbers: std::ops::RangeInclusive<u64>) -> bool {
+        self.peers_of(region).flat_map(|peer| &peer.pauses).any(|pause| numbers.contains(&pause.number))
+    }
+
     /// Whether [`Self::has_other_history`] can recognize a rollback after its changesets are dropped.
     #[must_use]
     pub fn records_pauses(&self) -> bool {

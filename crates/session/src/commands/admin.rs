@@ -171,7 +171,10 @@ pub(super) async fn wait_for_region(node: &Node, connection: &Connection, args: 
                 needed = node.changesets_of_writes(connection).await;
             }
             let count = match &needed {
-                Some(needed) => node.confirmations(connection, needed),
+                Some(needed) => {
+                    let is_checked = node.check_receipts(connection).await;
+                    node.confirmations(connection, needed).map(|count| if is_checked { count } else { 0 })
+                }
                 None if node.placement().is_some() => Some(0),
                 None => Some(i64::from(is_stored_by_standby(node, connection).await)),
             };

@@ -10,12 +10,13 @@
 //! | `FOR address previews` | OK. Names that client for the audit log. `previews` is 1 for the console |
 //! | `SCRIPT source` | OK, once the script is cached |
 //! | `POSITION [CURRENT]` | the number of the changeset that will contain all writes that this node has applied, or all so far |
+//! | `DIGEST [index]` | the index and the running digest of that entry, or of the last applied one; nothing if the digest is unknown |
 //! | `USAGE LRU\|LFU db key ...` | how little this node uses each key |
 //! | `DESCRIBE` | the cluster version, and whether clients need no password |
 //! | `ADD name cluster databases address ...` | the ID of a new region, once its copy is ready |
 //! | `COPY` | the next bytes of that copy, or none at its end; the time that the caller's clock must pass first |
 //!
-//! Release b60eeed replies to `MEMBER`, `FOR`, `CURRENT`, `USAGE` and `DESCRIBE` with a syntax error.
+//! Release b60eeed replies to `MEMBER`, `FOR`, `CURRENT`, `USAGE` and `DESCRIBE` with a syntax error. Releases before 0.3.0 do so to `DIGEST`.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -29,6 +30,7 @@ use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::regions::{Change, NewRegion, RegionCopy, RegionId, Regions, Request, TableId};
 use quorate_keyspace::{CommandError, Keyspace};
 use quorate_replica::Failure;
+use quorate_replica::backup::position::OwnPosition;
 use quorate_resp::Protocol;
 
 use super::table::Task;
@@ -100,6 +102,8 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
             Ok(()) => position(&node, &connection),
             Err(_) => Err(Failure::NoQuorum.error()),
         },
+        [b"DIGEST"] => digest(&node, &connection, None).await,
+        [b"DIGEST", index] => digest(&node, &connection, Some(index)).await,
         [b"USAGE", kind, ref keys @ ..] => usage(&node, &connection, kind == b"LFU", keys),
         [b"DESCRIBE"] => {
             let level = node.replica.with_keyspace(|k| k.level().level);
@@ -189,6 +193,18 @@ async fn member(
 fn position(node: &Node, connection: &Connection) -> Outcome {
     let number = node.with_regions(Regions::changeset_of_writes).unwrap_or(0);
     connection.reply(&mut |reply| reply.int(number as i64));
+    Ok(())
+}
+
+async fn digest(node: &Node, connection: &Connection, index: Option<&[u8]>) -> Outcome {
+    let index = index.map_or_else(|| Ok(node.replica.with_keyspace(Keyspace::index)), number)?;
+    match node.replica.own_position(index).await {
+        OwnPosition::Lagging => return Err(Failure::NoQuorum.error()),
+        OwnPosition::Applied { digest: Some(digest), .. } => {
+            reply_numbers(connection, &[index, digest].map(u64::cast_signed))
+        }
+        OwnPosition::Applied { digest: None, .. } | OwnPosition::BeyondEnd => reply_numbers(connection, &[]),
+    }
     Ok(())
 }
 

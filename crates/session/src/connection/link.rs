@@ -43,3 +43,23 @@ impl super::Connection {
         self.auth.authenticated.get() || self.link.borrow().secret.is_some()
     }
 }
+
+/// The way that forwarded writes have taken.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Route {
+    pub(crate) group: u64,
+    pub(crate) region: quorate_keyspace::regions::RegionId,
+    /// The ID of the link. `None` stands for several.
+    pub(crate) link: Option<u64>,
+}
+
+/// Where forwarded writes are in the history of their home.
+#[derive(Clone, Copy)]
+pub(crate) struct Receipt {
+    /// The first changeset that this region lacked when it sent them.
+    pub(crate) first: u64,
+    /// No later changeset has any of them. `None` if the home has not told.
+    pub(crate) last: Option<u64>,
+    /// The index and the running digest of a log entry that covers them.
+    pub(crate) entry: Option<(u64, u64)>,
+}

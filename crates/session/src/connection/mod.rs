@@ -7,7 +7,7 @@
 //! - `replies`: produces replies and pushes within the memory limits.
 //! - `output`: buffers them and writes them to the socket.
 //! - `traffic`: counters of commands and bytes.
-//! - `link`: a connection from another region.
+//! - `link`: a connection from another region, and the receipts of writes to one.
 //! - `relay`: back-pressure for replies from another region.
 //! - `describe`: the format of CLIENT LIST.
 //! - `slow_step`: moves the work on a large request to the executor.

@@ -19,6 +19,8 @@ use quorate_replica::Client;
 use quorate_resp::Protocol;
 
 use super::link::{LINK_TIMEOUT, Link, put_request};
+use super::rollback::parse_entry;
+use crate::connection::link::{Receipt, Route};
 use crate::connection::{Connection, Lane};
 use crate::node::Node;
 
@@ -234,8 +236,13 @@ async fn relay(
     let may_block = batch.back().is_some_and(|command| command.may_block);
     let may_write = batch.iter().any(|command| command.may_write);
     if may_write && !may_block {
-        put_request(&mut request, &[b"POSITION"]);
+        put_position(&mut request, link);
     }
+    let (group, first) =
+        node.with_regions(|regions| (regions.group(), regions.applied_of(region) + 1)).unwrap_or_default();
+    let route = Route { group, region, link: Some(link.id) };
+    let mut open_receipt = Some(Receipt { first, last: None, entry: None });
+
     // An invalidation must not overtake the value that it is for.
     client.write_deferred(&mut Vec::new(), &mut |_| ());
     link.send(request);
@@ -257,8 +264,11 @@ async fn relay(
         if bytes.windows(b"-NOSCRIPT".len()).take(1 << 10).any(|word| word == b"-NOSCRIPT") {
             link.scripts.clear();
         }
+        if let Some(receipt) = open_receipt.take_if(|_| command.may_write) {
+            node.note_receipt(client, route, receipt);
+        }
         let caught_up = if may_write && batch.len() == 1 {
-            follow_writes(node, client, link, region, (!may_block, reads_back)).await
+            follow_writes(node, client, link, (route, first), (!may_block, reads_back)).await
         } else {
             Ok(())
         };
@@ -268,6 +278,14 @@ async fn relay(
         caught_up?;
     }
     Ok(())
+}
+
+/// Appends the requests whose replies [`follow_writes`] reads.
+fn put_position(request: &mut Vec<u8>, link: &Link) {
+    put_request(request, &[b"POSITION"]);
+    if link.tells_digests {
+        put_request(request, &[b"DIGEST"]);
+    }
 }
 
 /// Appends the request that names the client, if the home needs it. Returns whether it does.
@@ -334,17 +352,29 @@ async fn follow_writes(
     node: &Node,
     client: &Connection,
     link: &mut Link,
-    region: RegionId,
+    (route @ Route { region, .. }, first): (Route, u64),
     (has_asked, reads_back): (bool, bool),
 ) -> io::Result<()> {
     node.note_forwarded(client, region, None);
-    let position = match (has_asked, reads_back) {
-        (true, _) => link.receive_result(LINK_TIMEOUT).await?,
-        (false, true) => link.call(&[b"POSITION"]).await?,
-        (false, false) => return Ok(()),
-    };
-    let number = position.as_int().unwrap_or(0).unsigned_abs();
+    if !has_asked {
+        if !reads_back {
+            return Ok(());
+        }
+        let mut request = Vec::new();
+        put_position(&mut request, link);
+        link.send(request);
+    }
+
+    let number = link.receive_result(LINK_TIMEOUT).await?.as_int().unwrap_or(0).unsigned_abs();
     node.note_forwarded(client, region, Some(number));
+    let mut entry = None;
+    if link.tells_digests {
+        let reply = link.receive(LINK_TIMEOUT).await?;
+        link.tells_digests = reply.as_error() != Some(CommandError::SYNTAX.text());
+        entry = parse_entry(&reply);
+    }
+    node.note_receipt(client, route, Receipt { first, last: Some(number), entry });
+
     if reads_back {
         node.wait_for_changeset(region, number).await;
     }

@@ -69,6 +69,8 @@ pub(crate) fn is_request(args: &[&[u8]]) -> bool {
 
 /// An authenticated connection. After an error it must be dropped.
 pub(crate) struct Link {
+    /// Random.
+    pub(super) id: u64,
     stream: Stream,
     decoder: ValueDecoder,
     scanner: ReplyScanner,
@@ -83,6 +85,8 @@ pub(crate) struct Link {
     pub(super) client: Option<(String, bool)>,
     /// False once the other end has refused `FOR`.
     pub(super) names_clients: bool,
+    /// False once the other end has refused `DIGEST`.
+    pub(super) tells_digests: bool,
     /// The scripts that were sent over it.
     pub(super) scripts: BTreeSet<Arc<[u8]>>,
     is_shut_down: bool,
@@ -142,6 +146,7 @@ impl Link {
             ..ValueLimits::default()
         });
         let mut link = Self {
+            id: own.as_slice().get_u64(),
             stream,
             decoder,
             scanner: ReplyScanner::default(),
@@ -151,6 +156,7 @@ impl Link {
             is_flushed: true,
             client: None,
             names_clients: true,
+            tells_digests: true,
             scripts: BTreeSet::new(),
             is_shut_down: false,
             secret: text,

@@ -9,6 +9,7 @@
 //! | `exchange` | the leader's loop that proposes exchanges |
 //! | `forward` | sending a client's commands to the home region of their keys |
 //! | `positions` | in which changeset a forwarded write is |
+//! | `rollback` | whether its home has lost a forwarded write |
 //! | `eviction` | asking the other regions before a shared key is evicted |
 //! | `removal` | the lost-writes file and the readiness of a region that is no member |
 //! | `status` | lag, backlog and warnings |
@@ -22,6 +23,7 @@ pub(crate) mod identity;
 pub(crate) mod link;
 mod positions;
 mod removal;
+mod rollback;
 pub(crate) mod status;
 
 use std::cell::{Cell, RefCell};

@@ -46,7 +46,7 @@ pub(crate) struct Peer {
 /// The first changeset after a time without any. A rollback leaves such a pause, which covers the changesets that it has lost (R206).
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Pause {
-    number: u64,
+    pub(crate) number: u64,
     closed_ms: u64,
     length_ms: u64,
 }

@@ -1,0 +1,62 @@
+"""`QUORATE REGION WAIT` after the home of a forwarded write has restarted, before any other region had that write (R206)."""
+
+import contextlib
+import time
+
+import pytest
+from cluster import eventually
+from lossy_relay import LossyRelay
+from test_active_regions import group, merge, region  # noqa: F401
+from test_group_histories import copy_volume, roll_back, start
+
+pytestmark = pytest.mark.slow_elections
+# ruff: noqa: F811
+
+WAIT = ("QUORATE", "REGION", "WAIT", 1, 0)
+
+
+@pytest.fixture
+def regions(region):
+    """West forwards writes to east, but gets none of the changesets since the copy of east's volume."""
+    east, west = region("east"), region("west")
+    host, port = east.link.address.split(":")
+    with contextlib.closing(LossyRelay((host, int(port)))) as relay:
+        east.args += ["--set", f"region-addresses={relay.address}"]
+        east.call("CONFIG", "SET", "region-addresses", relay.address)
+        group(east, west)
+        east.call("RPUSH", "home:list", "job")
+        merge(east, west)
+        relay.drop_replies(b"PULL")
+        copy_volume(east)
+        eventually(lambda: west.call("EXISTS", "home:list") and any(link.drops_replies for link in relay.links), "west has reconnected")
+        yield east, west, relay
+
+
+def test_wait_does_not_confirm_a_write_that_its_home_has_lost(regions):
+    east, west, relay = regions
+    with west.connect(60) as plain, west.connect(60) as blocking, west.connect(60) as continuing:
+        plain.call("SET", "home:a", 1)
+        blocking.call("BLPOP", "home:list", 0)
+        continuing.call("SET", "home:b", 1)
+        roll_back(east)
+        start(east)
+        relay.restore()
+        eventually(lambda: continuing.call("SET", "home:c", 1), "east is back")
+
+        assert east.call("MGET", "home:a", "home:b") == [None, None] and east.call("LLEN", "home:list") == 1
+        assert [client.pipeline([WAIT, WAIT]) for client in (plain, blocking, continuing)] == [[0, 0]] * 3
+        assert plain.pipeline([("SET", "home:a", 2), WAIT]) == ["OK", 1]
+
+
+def test_wait_confirms_a_write_that_has_survived_a_crash_of_its_home(regions):
+    east, west, relay = regions
+    # The changesets that west lacks must include a pause.
+    east.stop()
+    time.sleep(1.3)
+    east.cont()
+    with west.connect(60) as client:
+        client.call("SET", "home:a", 1)
+        east.kill()
+        start(east)
+        relay.restore()
+        assert client.call(*WAIT) == 1
