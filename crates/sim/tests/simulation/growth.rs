@@ -75,6 +75,15 @@ impl Growth {
         }
     }
 
+    /// Resumes the drained nodes. Voters are promoted in pairs, so a drained learner can keep a new node from voting.
+    pub(super) fn resume_nodes(&mut self, cluster: &mut SimCluster) {
+        let mut client = cluster.connect(cluster.leader().unwrap_or(1));
+        for id in 1..=cluster.data_nodes().count() {
+            client.send(&[b"QUORATE", b"NODE", b"RESUME", id.to_string().as_bytes()]);
+        }
+        self.clients.push(client);
+    }
+
     /// Checks that the remaining migrations complete. The cluster must be healthy.
     pub(super) fn finish(&self, cluster: &mut SimCluster) {
         let line: Vec<_> =

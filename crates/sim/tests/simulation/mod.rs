@@ -455,7 +455,11 @@ impl SimulationRun {
     /// Lets the operator finish.
     fn replace_nodes(&mut self) {
         let end = self.cluster.now() + REPLACING_MAX;
+        let mut resume_at = Some(end - REPLACING_MAX / 2);
         while self.faults.operate(&mut self.cluster) {
+            if resume_at.take_if(|time| *time <= self.cluster.now()).is_some() {
+                self.growth.iter_mut().for_each(|growth| growth.resume_nodes(&mut self.cluster));
+            }
             self.step(false);
             self.faults.start_stopped_nodes(&mut self.cluster);
             assert!(

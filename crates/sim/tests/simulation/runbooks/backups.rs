@@ -234,7 +234,9 @@ fn find_fault(
     claimed: &BTreeSet<WriteId>,
     history: &History,
 ) -> Option<String> {
-    let acknowledged = || history.writes().iter().filter(|write| restored.contains(&write.id));
+    // A write that was in flight during a fork may be on both timelines, so it identifies neither.
+    let acknowledged =
+        || history.writes().iter().filter(|write| restored.contains(&write.id) && !write.overlaps_fork);
     if let Some(last) = acknowledged().max_by_key(|write| write.journal.len()) {
         if let Some(other) = acknowledged().find(|write| !last.journal.starts_with(&write.journal)) {
             return Some(format!("joins the histories of {other} and {last}"));
