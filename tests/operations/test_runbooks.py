@@ -476,16 +476,16 @@ def disk_replacement(page):
 def volume_restore(page):
     one, two, three = page.start_local_cluster()
     fill(one)
-    root = one.folder.parent
-    for node, copy in ((one, "restored"), (two, "snapshot")):
+    root = page.hosts.home
+    for node, directory, copy in ((one, "node1", "restored"), (two, "node2", "snapshot")):
         node.terminate()
-        shutil.copytree(node.folder, root / copy)
+        shutil.copytree(root / directory, root / copy)
         node.restart()
         assert_healthy([one, two, three])
 
     two.terminate()
-    shutil.rmtree(two.folder)
-    (root / "snapshot").rename(two.folder)
+    shutil.rmtree(root / "node2")
+    (root / "snapshot").rename(root / "node2")
     two.launch()
     assert two.wait_exit() == 3
     status = "quorate status --addr 127.0.0.1:7001"

@@ -3,7 +3,9 @@
 mod spread;
 
 use std::fmt::Write as _;
+use std::fs;
 use std::io::{self, Write};
+use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
@@ -18,6 +20,24 @@ use quorate_replica::recovery::unsafe_recovery::{
 use serde_json::{Value, json};
 
 use crate::{cli, location};
+
+/// The directory that marks a node as removed. With `--rejoin`, its next start moves its data there.
+pub const REMOVED_NEW: &str = "removed.new";
+/// The file in that directory if the node has removed itself.
+pub const LEFT: &str = "left";
+
+/// A recovered node is a member again, so `--rejoin` must not set its data aside.
+fn forget_removal(data_dir: &Path) -> io::Result<()> {
+    let marker = data_dir.join(REMOVED_NEW);
+    if !marker.exists() {
+        return Ok(());
+    }
+    if marker.join(LEFT).exists() {
+        fs::remove_file(marker.join(LEFT))?;
+    }
+    fs::remove_dir(marker)?;
+    fs::File::open(data_dir)?.sync_all()
+}
 
 /// Runs `quorate recover`. Prints a report or, with `--accept-loss`, turns the directory into a new single-voter cluster.
 pub fn run(command: &cli::Recover) -> anyhow::Result<ExitCode> {
@@ -83,6 +103,8 @@ pub fn run(command: &cli::Recover) -> anyhow::Result<ExitCode> {
             predecessor,
         ))
         .context("recovery did not finish: it is safe to run the command again")?;
+    forget_removal(&command.data_dir)
+        .with_context(|| format!("cannot delete {REMOVED_NEW}: move it away before the node starts"))?;
     let text = match command.json {
         true => {
             let mut report = as_json(&found, &ends, Some(&new));

@@ -271,16 +271,19 @@ impl Cluster {
         let of_process = self.health().process_warnings.lock().expect("not poisoned").clone();
         // A member that lacks only another shard still responds for shard 0, so the failure detector sees it as up. Only that shard's
         // leader knows.
-        let lacking = self
-            .shards()
-            .open()
-            .iter()
-            .find_map(|shard| shard.identity().recent_log_rejection(MEMBER_TIMEOUT));
+        let lacking =
+            self.groups().iter().find_map(|shard| shard.identity().recent_log_rejection(MEMBER_TIMEOUT));
         let has_lost_placed_shard =
             liveness.failures_to_spare().is_some() && self.failures_to_spare(&liveness).is_none();
-        // In the first two cases, the usual advice to replace an absent voter may give up the only current copy.
+        // In the first three cases, the usual advice to replace an absent voter may give up the only current copy.
         let of_absent_voters = match self.leading_witness_warning(&liveness) {
             Some(warning) => vec![Some(warning)],
+            None if self.consensus().identity().is_distrusted() && !self.can_serve_reads() => {
+                vec![Some(format!(
+                    "node {} lacks entries that it has acknowledged, and other members refuse it: see the runbook \"Volume restore\"",
+                    self.node_id()
+                ))]
+            }
             None if has_lost_placed_shard => vec![self.replica_warning(&liveness)],
             None => {
                 vec![liveness.warning(), self.replica_warning(&liveness), self.single_copy_warning(&liveness)]

@@ -120,6 +120,14 @@ impl Cluster {
     /// Checks that this node can continue each of these logs.
     pub(crate) fn check_copies(&self, logs: &[LostLog]) -> Result<(), String> {
         logs.iter().try_for_each(LostLog::check_witness)?;
+        if let Some(LostLog { log, .. }) = logs.iter().find(|log| !log.has_data())
+            && let Some(node) = self.consensus().identity().stopped_member_ids().first()
+        {
+            return Err(format!(
+                "no running node has a copy of log {log}, but the stopped node {node} may have one. Stop all nodes, and name their data \
+                 directories in `quorate recover`: see the runbook \"Volume restore\""
+            ));
+        }
         for LostLog { log, copies, survivors, .. } in logs {
             if !copies.iter().any(|copy| copy.has_data && !copy.is_loading)
                 && let Some(SurvivingCopy { node, .. }) = survivors.iter().find(|copy| copy.is_loading)

@@ -75,7 +75,7 @@ impl Cause {
         };
         format!(
             "node {id} has stopped: {cause}. Keep its data directory, which may have the only copy of acknowledged writes. If the cluster \
-             has a leader, run QUORATE NODE REMOVE {id} and start the node with --join on an empty directory. Otherwise follow the runbook \
+             serves all its keys, run QUORATE NODE REMOVE {id} and start the node with --join on an empty directory. Otherwise follow the runbook \
              \"Volume restore\""
         )
     }
@@ -189,6 +189,11 @@ impl Identity {
         stopped
     }
 
+    /// The IDs of [those members](Self::stopped_members).
+    pub fn stopped_member_ids(&self) -> Vec<NodeId> {
+        self.stopped_members().into_keys().collect()
+    }
+
     /// Stores why a member has stopped, or that it runs.
     pub(crate) fn store_stopped_member(&self, id: NodeId, cause: Option<Cause>) {
         let mut stopped = self.stopped_members();
@@ -217,7 +222,7 @@ impl Identity {
         stored.save(&self.env, &self.path)
     }
 
-    /// A warning for each member that cannot continue, or has another history.
+    /// A warning for each member that cannot continue, or has another history, and for each stored loss.
     #[must_use]
     pub fn contradiction_warnings(&self) -> Vec<String> {
         let stopped = self.stopped_members();
@@ -229,7 +234,12 @@ impl Identity {
         });
 
         let open = open.into_keys().map(|id| open_conflict_warning(self.node_id(), id));
-        stopped.into_iter().map(|(id, cause)| cause.explain(id)).chain(open).collect()
+        stopped
+            .into_iter()
+            .map(|(id, cause)| cause.explain(id))
+            .chain(open)
+            .chain(self.loss_warnings())
+            .collect()
     }
 
     /// Changes the identity. The change holds for this run even if the disk fails. Blocks, unless nothing changes.

@@ -4,6 +4,7 @@
 //! identified by a start counter and a random nonce.
 //!
 //! - `contradiction`: what a node stores when its history contradicts that of other members.
+//! - `known_losses`: lost writes that no member has.
 //! - `position`: the identity of a position in a log.
 //! - `credentials`: what a node presents in a handshake.
 //! - `scrub`: rewrites a damaged identity file while the node runs.
@@ -13,6 +14,7 @@
 
 pub(crate) mod contradiction;
 pub(crate) mod credentials;
+mod known_losses;
 pub(crate) mod position;
 mod scrub;
 pub(crate) mod secret;

@@ -21,6 +21,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::Context;
+use quorate_backup::recover::{LEFT, REMOVED_NEW};
 use quorate_cluster::{BootstrapMode, Cluster, Removed, StartArgs, Superseded};
 use quorate_env::sleep;
 use quorate_replica::recovery::dropped;
@@ -30,8 +31,6 @@ use super::flags;
 use super::sources::CLUSTER_SECRET;
 
 const LEAVE: &str = "leave";
-const REMOVED_NEW: &str = "removed.new";
-const LEFT: &str = "left";
 const REMOVED: &str = "removed";
 /// The files of a member. The cluster secret and files of the operator stay in place.
 const MEMBER_FILES: &[&str] = &[

@@ -172,6 +172,14 @@ impl History {
             && other.node != self.identity.node_id()
         {
             self.identity.store_stopped_member(other.node, other.stopped);
+        } else if matches!(other.stopped, Some(Cause::OtherHistory { .. }))
+            && !self.identity.was_removed(other.node)
+        {
+            self.identity.store_loss(&format!(
+                "a node {} that this cluster does not know has stopped with another history, and its data directory may have \
+                 acknowledged writes",
+                other.node
+            ));
         }
         if is_injected(Bug::CopyIsNotInformed) {
             return;

@@ -5,11 +5,12 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use quorate_env::{Disk, Op, Queue};
+use quorate_env::{Disk, Queue};
 use quorate_inject::{Bug, is_injected};
 use quorate_log::{IndexTerm, Log, ShardId};
 
 use crate::codec::{decode, encode};
+use crate::durable::write_atomically;
 use crate::identity::position::{
     Position, SAMPLED_OFFSETS, first_collision, first_term_conflict, sorted, summarize,
 };
@@ -148,16 +149,8 @@ impl LogSummary {
 
     fn store(&self, positions: &[Position]) {
         let contents = encode(&(self.cluster, positions));
-        let checksum = crc32c::crc32c(&contents).to_le_bytes().to_vec();
-        let new: Arc<Path> = self.dir.join(format!("{FILE}.tmp")).into();
-        let ops = vec![
-            Op::Create { path: new.to_path_buf(), len: 0 },
-            Op::Write { path: new.clone(), offset: 0, bufs: vec![checksum.into(), contents] },
-            Op::Sync { path: new.clone() },
-            Op::Close { path: new.clone() },
-            Op::Rename { from: new.to_path_buf(), to: self.dir.join(FILE) },
-            Op::SyncDir { path: self.dir.clone() },
-        ];
+        let checksum = crc32c::crc32c(&contents).to_le_bytes();
+        let ops = write_atomically(self.dir.join(FILE), [&checksum[..], &contents].concat().into());
         let report = |result: std::io::Result<()>| {
             if let Err(error) = result {
                 tracing::warn!(%error, "cannot store the positions of the compacted log");

@@ -35,8 +35,16 @@ impl Replica {
     /// Keeps a subscription open for as long as this node does not host the shard.
     pub(super) async fn run_subscription(self) {
         let consensus = self.consensus();
+        let mut checked = None;
         loop {
             if let Some(leader) = consensus.find_leader().await {
+                // A leader refuses subscriptions while it catches up, so the same check comes due many times.
+                let (index, term) = self.with_keyspace(|seen| (seen.index(), seen.term()));
+                let check = (leader, consensus.identity.known_runs(leader), index, term);
+                if checked.replace(check.clone()) != Some(check) {
+                    spawn_local(consensus.clone().check_seen_entry(Some(leader), index, term));
+                }
+
                 let heard = Cell::new(Instant::now());
                 tokio::select! {
                     biased;
