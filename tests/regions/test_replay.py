@@ -199,6 +199,14 @@ def test_a_resumed_replay_tells_its_own_writes_from_those_of_clients(make_cluste
         assert connection.pipeline([("HGET", key, "f") for key in keys]) == [b"newer", None, *[b"39"] * 6]
 
 
+def test_a_functions_file_is_not_another_fork(node, tmp_path):
+    file_of(tmp_path, [("INCR", "n")])
+    functions = file_of(tmp_path, [("FT.CREATE", "i", "SCHEMA", "t", "TAG")], "lost-writes-2-functions.resp")
+    code, text = replay(node, tmp_path)
+    assert code == 0 and "replay it separately" in text and node.call("GET", "n") == b"1", text
+    assert "FT.CREATE" in replay(node, functions, "--list")[1]
+
+
 def test_the_most_complete_file_is_replayed(node, tmp_path):
     for name, count in (("1", 2), ("2", 3), ("3-incomplete", 4)):
         file_of(tmp_path, [("INCR", "n")] * count, f"lost-writes-{name}.resp")

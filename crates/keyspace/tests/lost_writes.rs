@@ -2,6 +2,7 @@
 
 mod programs;
 pub(crate) mod replayer;
+mod withheld;
 
 use quorate_inject::{Bug, inject};
 use quorate_keyspace::batch::{BatchBuilder, Header, SEMANTICS};

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use quorate_data::types::stream::StreamId;
 
 use crate::state::deferred_effects::{Addition, Condition, DbKey, DeferredEffects, SKIPPED_PREFIX};
-use crate::state::footprint::Observation;
+use crate::state::footprint::{Footprint, Observation};
 use crate::state::psync_journal::Journal;
 
 /// Adds its argument to the set. The set has no TTL, because an interrupted replay may resume at any time.
@@ -32,6 +32,16 @@ impl DeferredEffects {
     pub(super) fn add_entry(&mut self, at: &DbKey, id: StreamId) {
         let number = self.add(at.0);
         self.added_entries.entry(at.clone()).or_default().insert(id, number);
+    }
+
+    /// Numbers a removal like an addition if its write checks another key, so that the net change waits for that write.
+    pub(super) fn add_removal(&mut self, write: &mut Footprint, at: DbKey) {
+        if write.keys.iter().any(|(other, key)| key.is_checked && *other != at) {
+            let number = self.additions.len();
+            self.additions.push(Addition { db: at.0, is_guarded: false });
+            self.removals.entry(at).or_default().push(number);
+            write.additions.push(number);
+        }
     }
 
     /// A write that has not ended may still get a condition.

@@ -18,6 +18,7 @@ use super::{SCRIPT_ARGS_MAX, fits_script};
 use crate::command::{Change, Repeat};
 use crate::psync::translate::{KeyWriter, removed_range};
 use crate::state::deferred_effects::DbKey;
+use crate::state::footprint::Observation;
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::psync_journal::{Journal, OldKey};
 use crate::state::table::Record;
@@ -26,7 +27,7 @@ use crate::state::table::Record;
 pub(super) const PAYLOAD_BYTES_MAX: usize = 512 << 20;
 
 /// The expiry time of a key until it gets its final one. It tells the key from one whose extension was skipped.
-const SUSPENDED_MS: u64 = 253_402_300_798_765;
+pub(super) const SUSPENDED_MS: u64 = 253_402_300_798_765;
 
 /// Executes a command. If that creates the key, it gets the expiry time in the first argument.
 pub(super) const KEEP_TTL: &[u8] =
@@ -205,7 +206,14 @@ impl Keyspace {
 
         // The command has replaced these TTLs, but the target may skip it, or keep other elements in the key.
         for change in suspended {
-            if change.new.is_none() || !journal.deferred().ttls.contains(change.at) {
+            let has_ended = change.new.is_none() || !journal.deferred().ttls.contains(change.at);
+            if has_ended || change.new.map(Record::expire_at_ms) != Some(change.old.expiry_ms) {
+                journal
+                    .deferred()
+                    .observations
+                    .push(Observation::ReplacedTtl(change.at.clone(), change.old.expiry_ms));
+            }
+            if has_ended {
                 journal.deferred().ttls.remove(change.at);
                 journal.unconditionally(|journal| change.writer(journal).resume_ttl(change.old.expiry_ms, 0));
             }
@@ -236,6 +244,9 @@ impl Keyspace {
                     journal.deferred().streams.entry(change.at.clone()).or_insert_with(|| old.cloned());
                     if let (Some(Value::Stream(old)), Value::Stream(new)) = (old, new) {
                         journal.keep_consumed_entries(cause, change, old, new);
+                        if new.len() < old.len() {
+                            journal.deferred().observations.push(Observation::Removal(change.at.clone()));
+                        }
                     }
                     let last_id = |value: &Value| value.as_stream().ok().map(|stream| stream.last_id());
                     if let Some(id) = last_id(new).filter(|id| {
@@ -250,6 +261,9 @@ impl Keyspace {
                     return cause.repeat != Repeat::Expiry;
                 }
                 journal.deferred().queue_changed(change, cause.effects.change, new);
+                if cause.effects.change == Change::ManageJobs && !journal.deferred().in_inherited_job {
+                    journal.deferred().observations.push(Observation::Removal(change.at.clone()));
+                }
                 if let Some(Value::Queue(old)) = &change.old.value {
                     journal.keep_consumed_jobs(change, old, new);
                 }
@@ -300,7 +314,10 @@ impl Keyspace {
                 self.put_queue(&mut out, changed, new);
                 out.expire_at(until_ms);
             }
-            _ if has_ttl => out.resume_ttl(until_ms, until_ms),
+            _ if has_ttl => {
+                out.journal.deferred().observations.push(Observation::ReplacedTtl(at.clone(), until_ms));
+                out.resume_ttl(until_ms, until_ms);
+            }
             _ => {}
         }
     }

@@ -122,7 +122,7 @@ impl LostWrites {
                 key.usage = Usage::Changes;
             }
 
-            // Its jobs and stream entries follow at the end, and need a write that can be withheld.
+            // Its changes of queues and streams follow at the end, and need a write that can be withheld.
             let may_be_withheld =
                 !footprint.needs.is_empty() || footprint.keys.values().any(|key| key.is_checked);
             if commands.is_empty() && may_be_withheld && !footprint.additions.is_empty() {
@@ -167,6 +167,14 @@ impl LostWrites {
             let mut footprint =
                 journal.deferred().footprint(&commands, needs.remove(&event).unwrap_or_default());
             footprint.mark_net_change();
+            for (at, key) in &footprint.keys {
+                // A queue is merged as a whole. Of a stream, only the checked commands remove anything.
+                if let Some(removals) = journal.deferred().removals.get(at)
+                    && (key.is_checked || self.keyspace.queue(at.0, &at.1).is_some())
+                {
+                    footprint.needs.extend(removals);
+                }
+            }
             writes.push(self.annotate(footprint, commands));
         }
         writes

@@ -2,6 +2,8 @@
 //!
 //! An annotation is an ECHO before its write, so the file stays a sequence of commands.
 
+use std::collections::BTreeSet;
+
 use quorate_data::value::Value;
 use quorate_data::varint::DecodeError;
 use quorate_inject::{Bug, is_injected};
@@ -14,7 +16,7 @@ use crate::command::routing::keys_of;
 use crate::command::{Change, Command, Flags, Group, Nested, Props};
 use crate::entry::batch::Watch;
 use crate::state::deferred_effects::{DbKey, DeferredEffects};
-use crate::state::footprint::{Base, Footprint, Observation, Usage};
+use crate::state::footprint::{Base, EarlierTtl, Footprint, Observation, Usage};
 use crate::state::keyspace::Keyspace;
 use crate::state::psync_journal::Journal;
 use crate::state::regions::changeset::{from_bytes, to_bytes};
@@ -56,9 +58,10 @@ impl Footprint {
 
 impl DeferredEffects {
     /// Completes what follows from the commands of a write with what was observed while it ran.
-    pub(super) fn footprint(&self, commands: &Commands, observations: Vec<Observation>) -> Footprint {
+    pub(super) fn footprint(&mut self, commands: &Commands, observations: Vec<Observation>) -> Footprint {
         let mut footprint = Footprint::of_encoded(commands);
         let has_decided = observations.iter().any(|it| matches!(it, Observation::Decision));
+        let mut removals = BTreeSet::new();
 
         for observation in observations {
             match observation {
@@ -83,12 +86,19 @@ impl DeferredEffects {
                 Observation::Addition(number) => footprint.additions.push(number),
                 Observation::Needs { addition, .. } => footprint.needs.push(addition),
                 Observation::Request(request) => footprint.request = Some(request),
+                Observation::ReplacedTtl(at, ms) => {
+                    _ = footprint.earlier_ttls.entry(at).or_insert(EarlierTtl::Suspended(ms))
+                }
+                Observation::Removal(at) => _ = removals.insert(at),
                 Observation::Command(_) | Observation::Decision => {}
             }
         }
 
         for (at, key) in &mut footprint.keys {
             key.base = self.bases.get(at).copied().unwrap_or_default();
+        }
+        for at in removals {
+            self.add_removal(&mut footprint, at);
         }
         footprint
     }
@@ -183,7 +193,7 @@ impl Keyspace {
     }
 
     /// A member that a set has already is no addition: the cluster may have removed it since.
-    fn only_adds(&self, command: &Command, db: usize, args: &[&[u8]]) -> bool {
+    pub(crate) fn only_adds(&self, command: &Command, db: usize, args: &[&[u8]]) -> bool {
         command.has(Props::ADDITIVE)
             && match self.record(db, args[1]).map(|record| &record.value) {
                 Some(Value::Set(set)) => {

@@ -27,6 +27,12 @@ const MOVE: &[u8] = b"if position(ARGV[1]) ~= ARGV[2] then return end \
     else redis.call('XGROUP', 'SETID', KEYS[1], ARGV[1], ARGV[4]) end";
 /// Makes an entry pending. A group that has left the position in the first argument may have acknowledged it, and only updates it.
 const CLAIM: &[u8] = b"if position(ARGV[2]) == ARGV[1] then ARGV[#ARGV + 1] = 'FORCE' end redis.pcall('XCLAIM', KEYS[1], unpack(ARGV, 2))";
+/// Sets the last ID and the number of added entries, which are the first two arguments. It lowers neither, unless the stream has the
+/// values in the next two, and so has got no newer entries.
+const SET_ID: &[u8] = b"local id, count = last(), field(redis.pcall('XINFO', 'STREAM', KEYS[1]), 'entries-added') \
+    local function padded(text) return (text:gsub('%d+', function(part) return ('0'):rep(20 - #part) .. part end)) end \
+    if id == ARGV[3] and count == tonumber(ARGV[4]) then count = 0 elseif not id or padded(id) > padded(ARGV[1]) then return end \
+    redis.pcall('XSETID', KEYS[1], ARGV[1], 'ENTRIESADDED', count > tonumber(ARGV[2]) and count or ARGV[2])";
 /// Creates a group, unless the target has it.
 pub(super) const CREATE: &[u8] =
     b"redis.pcall('XGROUP', 'CREATE', KEYS[1], ARGV[1], ARGV[2], 'ENTRIESREAD', ARGV[3])";
@@ -42,10 +48,7 @@ impl Keyspace {
         let added = put_entries(out, old, new);
         let last = new.last_id().to_string();
         if new.last_id() != old.last_id() || new.entries_added() != old.entries_added() {
-            out.line_if_known(
-                "XSETID",
-                &[last.as_bytes(), b"ENTRIESADDED", new.entries_added().to_string().as_bytes()],
-            );
+            put_last_id(out, old, new, added);
         }
         for group in old.groups().filter(|group| new.group(group.name()).is_none()) {
             out.line("XGROUP DESTROY", &[group.name()]);
@@ -80,6 +83,19 @@ impl Keyspace {
             removed(out, &[], old, new, gone);
         }
     }
+}
+
+/// Follows the `added` new entries.
+fn put_last_id(out: &mut KeyWriter<'_>, old: &Stream, new: &Stream, added: usize) {
+    let last_added =
+        old.last_id().next().and_then(|first| new.entries(first, StreamId::MAX).map(|entry| entry.id).max());
+    let args = [
+        new.last_id().to_string(),
+        new.entries_added().to_string(),
+        last_added.unwrap_or(old.last_id()).to_string(),
+        old.entries_added().saturating_add(added as u64).to_string(),
+    ];
+    out.script(&[PRELUDE, SET_ID].concat(), &args.each_ref().map(String::as_bytes));
 }
 
 /// Adds the new entries, and returns their number.

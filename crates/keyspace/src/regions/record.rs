@@ -6,10 +6,10 @@ use smallvec::SmallVec;
 use super::translate::Cause;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::routing::keys_of;
-use crate::command::{Change, Command, Flags, KeyFlags, KeySpec, Merge, Nested, Props, Region};
+use crate::command::{Change, Command, Flags, Group, KeyFlags, KeySpec, Merge, Nested, Props, Region};
 use crate::state::key::Key;
 use crate::state::keyspace::{Keyspace, is_past};
-use crate::state::regions::effect::Effect;
+use crate::state::regions::effect::{Effect, Op};
 use crate::state::regions::note::Note;
 use crate::state::regions::recorder::{Element, Touched};
 use crate::state::regions::run::Stored;
@@ -18,6 +18,15 @@ use crate::state::regions::table::{Placement, Scope};
 /// A changeset closes early at this size, which bounds the pause in the regions that apply it.
 const OPEN_BYTES_MAX: usize = 8 << 10;
 const OPEN_BYTES_MAX_BELOW_8: usize = 256 << 10;
+
+/// Whether a replay could take the effect of a command for a plain addition.
+fn has_additive_effect(command: &Command, args: &[&[u8]]) -> bool {
+    (command.group == Group::Set && command.flags.contains(Flags::DENYOOM))
+        || matches!(
+            Region::released(&command.effects, args),
+            Region::Increments(..) | Region::Verbatim(Op::LPush | Op::RPush)
+        )
+}
 
 impl WriteCtx<'_> {
     /// Calls the handler of a command, and records its effects.
@@ -82,7 +91,10 @@ impl Keyspace {
         let has_decided = self.regions().is_some_and(|regions| regions.recorder.reads.is_some());
         let decides = command.flags.contains(Flags::READONLY)
             || command.has(Props::CHECKS_TOKEN | Props::READS_DATA)
-            || command.effects.change == Change::BoundedIncrement;
+            || command.effects.change == Change::BoundedIncrement
+            || (self.level().notes_reads
+                && has_additive_effect(command, args)
+                && !self.only_adds(command, db, args));
         if command.is_script() {
             self.note_reads_in_region(db, []);
         } else if (has_decided || decides) && command.nested != Nested::Once {

@@ -45,6 +45,15 @@ pub(crate) struct KeyUse {
     pub(crate) lost_value: Option<String>,
 }
 
+/// The expiry time of a key before a write. Earlier writes of the file have set a provisional one, so that the key lasts until this write.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum EarlierTtl {
+    /// They have suspended the TTL.
+    Suspended(u64),
+    /// They have set the last expiry time of the key, which is 0 if it ends without one.
+    Extended { earlier_ms: u64, last_ms: u64 },
+}
+
 /// The purpose of a write in a file.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Role {
@@ -76,10 +85,12 @@ pub struct Footprint {
     pub(crate) databases: BTreeSet<Option<usize>>,
     /// It may change something that this footprint does not name.
     pub(crate) is_unbounded: bool,
-    /// The numbers of its jobs and stream entries, which a later write of the file adds.
+    /// The numbers of its jobs and stream entries, which a later write of the file adds. Its removals of those have a number too.
     pub(crate) additions: Vec<usize>,
     /// The additions of earlier writes that it adds or consumes.
     pub(crate) needs: Vec<usize>,
+    /// The TTLs that its keys get if it is not applied.
+    pub(crate) earlier_ttls: BTreeMap<DbKey, EarlierTtl>,
     /// Its ONCE session, its sequence number and its hash.
     pub(crate) request: Option<[u64; 3]>,
     /// The ID of its cluster, and the keyspace version at the fork.
@@ -100,6 +111,10 @@ pub(crate) enum Observation {
     Decision,
     Definitions(Definitions),
     Addition(usize),
+    /// The write has used QJOB on this queue, or has removed entries of this stream.
+    Removal(DbKey),
+    /// The write has replaced this expiry time of a key whose TTL is suspended.
+    ReplacedTtl(DbKey, u64),
     /// The event at this position of the journal needs this addition.
     Needs {
         event: usize,

@@ -58,6 +58,15 @@ impl ForkRetries {
         }
     }
 
+    /// Whether a retry of this request would have been noted. A reverted majority loses requests without beginning a fork.
+    pub(crate) fn covers(&self, session: u64, n: u64) -> bool {
+        session <= self.fork
+            && self
+                .records
+                .get(&(session, self.fork))
+                .is_none_or(|record| n < record.first || record.position(n).is_some())
+    }
+
     fn set(&mut self, id: RecordId, n: u64) {
         let old = self.records.get(&id).copied();
         let mut new =

@@ -11,11 +11,13 @@
 //! | `keys` | whether a key has changed |
 //! | `withheld` | the dependencies on withheld writes |
 //! | `retries` | the requests that clients have retried |
+//! | `ttls` | the TTL of a key whose later writes are not applied |
 //! | `queries` | the node's side |
 
 mod keys;
 mod queries;
 mod retries;
+mod ttls;
 mod withheld;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,10 +32,13 @@ use crate::state::deferred_effects::DbKey;
 use crate::state::footprint::{Base, Footprint, Role, Usage};
 use keys::{CHANGED, Expected, Found, compare, stamp_field, store_stamp};
 use retries::Retries;
+use ttls::RestoredTtls;
 use withheld::WithheldEffects;
 
 /// The most characters of a definition that are shown.
 const SHOWN_DEFINITION: usize = 300;
+/// Precedes the number of a dropped write in the set of withheld ones.
+const DROPPED_PREFIX: &str = "dropped ";
 
 /// A connection to the cluster. It is in database 0 before and after each call of the planner.
 pub trait Connection {
@@ -81,6 +86,11 @@ impl Decision {
             Self::Withhold(_) | Self::Omit => false,
         }
     }
+
+    /// Whether it drops a write that has further effects at the end of the file.
+    fn drops_later_effects(&self, write: &Footprint) -> bool {
+        *self == Self::Omit && !(write.additions.is_empty() && write.earlier_ttls.is_empty())
+    }
 }
 
 /// The transaction for a batch. Its own commands run in database 0.
@@ -109,6 +119,8 @@ pub struct Planner {
     /// The last write that an earlier run has decided on.
     done: u64,
     withheld: BTreeSet<u64>,
+    /// The dropped writes whose jobs, stream entries or TTLs a later run must not apply either.
+    dropped: BTreeSet<u64>,
     /// Whether an earlier run has left withheld writes.
     had_withheld: bool,
     effects: WithheldEffects,
@@ -158,8 +170,12 @@ impl Planner {
     /// If the cluster does not answer.
     pub fn resume(&mut self, cluster: &mut dyn Connection, done: u64) -> io::Result<()> {
         let members = accepted(cluster.send(vec![words(&[b"SMEMBERS", &self.withheld_key])])?.remove(0))?;
-        self.withheld =
-            members.as_array().unwrap_or_default().iter().filter_map(|it| number(it.as_bytes()?)).collect();
+        let members = members.as_array().unwrap_or_default();
+        self.withheld = members.iter().filter_map(|it| number(it.as_bytes()?)).collect();
+        self.dropped = members
+            .iter()
+            .filter_map(|it| number(it.as_bytes()?.strip_prefix(DROPPED_PREFIX.as_bytes())?))
+            .collect();
         self.had_withheld = !self.withheld.is_empty();
         self.done = done;
         self.retries.ask(cluster)
@@ -176,6 +192,7 @@ impl Planner {
     pub fn is_pending(&self, number: u64, write: &Footprint) -> bool {
         number > self.done
             || self.withheld.contains(&number)
+            || self.dropped.contains(&number)
             || (self.had_withheld && write.role != Role::Effect)
     }
 
@@ -202,11 +219,13 @@ impl Planner {
 
         let mut plan = Plan::default();
         let mut in_batch = WithheldEffects::default();
+        let mut ttls = RestoredTtls::default();
         let mut withheld_count = self.withheld.len();
         for &(number, write) in batch {
             let needed = in_batch.needed_by(write).or(self.effects.needed_by(write));
             let decision = match write.role {
-                _ if self.options.skip.contains(&number) => Decision::Omit,
+                _ if self.options.skip.contains(&number) || self.dropped.contains(&number) => Decision::Omit,
+                Role::ResumesTtl if ttls.has_key_of(write) => Decision::Omit,
                 Role::DeletesSkipped if withheld_count > 0 => Decision::Omit,
                 Role::DeletesSkipped | Role::ResumesTtl => Decision::Apply,
                 // In a file of release 0.2.0, a retried request repeats the effects that earlier writes would have overwritten.
@@ -217,6 +236,20 @@ impl Planner {
                 }
                 Role::Effect => self.decide(cluster, (number, write), needed, &found)?,
             };
+
+            match decision {
+                Decision::Apply => ttls.note_applied(write),
+                Decision::Retried => {}
+                Decision::Withhold(_) | Decision::Omit => ttls.note_unapplied(write, |at| {
+                    number > self.done
+                        && found.get(at).is_some_and(|key| !key.is_changed)
+                        && !in_batch.has_written(at)
+                        && !self.effects.has_written(at)
+                }),
+            }
+            if decision.drops_later_effects(write) {
+                in_batch.add_dropped(number, write);
+            }
 
             withheld_count -= usize::from(self.withheld.contains(&number));
             match decision {
@@ -235,6 +268,7 @@ impl Planner {
             plan.decisions.push(decision);
         }
 
+        plan.after.extend(ttls.commands());
         self.add_bookkeeping(&mut plan, batch, &found);
         Ok(plan)
     }
@@ -247,6 +281,10 @@ impl Planner {
                 self.effects.add(number, write);
             } else {
                 self.withheld.remove(&number);
+            }
+            if decision.drops_later_effects(write) {
+                self.dropped.insert(number);
+                self.effects.add_dropped(number, write);
             }
         }
     }
@@ -310,6 +348,10 @@ impl Planner {
                 .undone_by(number, write)
                 .map(|later| format!("it could undo write {later}, which its client has retried")),
         );
+        // The session of a void write or of an older file may be one that the cluster never had.
+        if write.fork_version.is_some() && self.retries.is_unknown(number) {
+            reasons.push("the cluster does not know whether its client has retried it".into());
+        }
         if write.is_unbounded || !write.databases.is_empty() {
             reasons.push("it may change data that it does not name".into());
         }
@@ -340,6 +382,9 @@ impl Planner {
     fn add_bookkeeping(&self, plan: &mut Plan, batch: &Batch<'_>, found: &BTreeMap<DbKey, Found>) {
         let on_withheld =
             |name: &[u8], number: u64| words(&[name, &self.withheld_key, number.to_string().as_bytes()]);
+        let mark_dropped = |number: &u64| {
+            words(&[b"SADD", &self.withheld_key, format!("{DROPPED_PREFIX}{number}").as_bytes()])
+        };
         let mark_changed = |at: &DbKey| words(&[b"HSET", &self.stamps_key, &stamp_field(at), CHANGED]);
         plan.before
             .extend(found.iter().filter(|(_, found)| found.is_changed).map(|(at, _)| mark_changed(at)));
@@ -350,6 +395,9 @@ impl Planner {
                 (Decision::Withhold(_), _) => plan.before.push(on_withheld(b"SADD", number)),
                 (_, true) => plan.before.push(on_withheld(b"SREM", number)),
                 (_, false) => {}
+            }
+            if decision.drops_later_effects(write) {
+                plan.before.push(mark_dropped(&number));
             }
             if *decision != Decision::Apply {
                 continue;
@@ -365,6 +413,7 @@ impl Planner {
                 plan.before.push([words(&[b"DEL"]), self.state_keys()].concat());
                 let others = self.withheld.iter().filter(|other| **other != number);
                 plan.after.extend(others.map(|other| on_withheld(b"SADD", *other)));
+                plan.after.extend(self.dropped.iter().map(mark_dropped));
                 plan.after.extend(self.changed.keys().map(mark_changed));
             }
         }

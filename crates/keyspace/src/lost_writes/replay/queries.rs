@@ -36,21 +36,23 @@ impl Keyspace {
                 Some(text) => reply.bulk(text.as_bytes()),
                 None => reply.null(),
             },
-            (b"REQUEST", [session, n, hash]) => {
-                reply.int(self.has_retry(integer(session)?, integer(n)?, integer(hash)?).into())
-            }
+            (b"REQUEST", [session, n, hash]) => reply
+                .int(self.has_retry(integer(session)?, integer(n)?, integer(hash)?).map_or(-1, i64::from)),
             _ => return Ok(false),
         }
         Ok(true)
     }
 
-    /// Whether a client has executed a request on this timeline. A replay of it does not count.
-    fn has_retry(&self, session: u64, n: u64, hash: u64) -> bool {
+    /// Whether a client has executed a request on this timeline. A replay of it does not count. `None` if that is unknown.
+    fn has_retry(&self, session: u64, n: u64, hash: u64) -> Option<bool> {
         let sessions = &self.meta.sessions;
+        // Below cluster version 8, only the memory of this node has the requests after a fork.
+        let records = [&sessions.retries, &sessions.local_retries];
         match sessions.result(session, n) {
-            Some(done) => done.hash == hash && done.reply.as_deref() != Some(REPLY_LOST),
-            // Below cluster version 8, only the memory of this node has the requests after a fork.
-            None => sessions.retries.contains(session, n) || sessions.local_retries.contains(session, n),
+            Some(done) => Some(done.hash == hash && done.reply.as_deref() != Some(REPLY_LOST)),
+            None if records.iter().any(|it| it.contains(session, n)) => Some(true),
+            None => (sessions.accepts(session, n) || records.iter().any(|it| it.covers(session, n)))
+                .then_some(false),
         }
     }
 

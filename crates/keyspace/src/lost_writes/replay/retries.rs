@@ -24,6 +24,8 @@ struct Request {
 pub(super) struct Retries {
     unasked: Vec<Request>,
     numbers: BTreeSet<u64>,
+    /// The writes whose requests the cluster may have executed and forgotten.
+    unknown: BTreeSet<u64>,
     /// The last retried request that uses a key in each way.
     by_key: BTreeMap<(DbKey, Usage), u64>,
 }
@@ -42,9 +44,15 @@ impl Retries {
         };
         for requests in std::mem::take(&mut self.unasked).chunks(QUERIES_MAX) {
             let replies = cluster.send(requests.iter().map(query).collect())?;
-            for (request, _) in requests.iter().zip(replies).filter(|(_, reply)| reply.as_int() == Some(1)) {
-                self.numbers.insert(request.number);
-                self.by_key.extend(request.keys.iter().map(|key| (key.clone(), request.number)));
+            for (request, reply) in requests.iter().zip(replies) {
+                match reply.as_int() {
+                    Some(1) => {
+                        self.numbers.insert(request.number);
+                        self.by_key.extend(request.keys.iter().map(|key| (key.clone(), request.number)));
+                    }
+                    Some(-1) => _ = self.unknown.insert(request.number),
+                    _ => {}
+                }
             }
         }
         Ok(())
@@ -52,6 +60,10 @@ impl Retries {
 
     pub(super) fn contains(&self, number: u64) -> bool {
         self.numbers.contains(&number)
+    }
+
+    pub(super) fn is_unknown(&self, number: u64) -> bool {
+        self.unknown.contains(&number)
     }
 
     /// A later write whose retry this one could undo. Two additions may run in any order.

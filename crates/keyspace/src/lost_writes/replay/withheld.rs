@@ -26,7 +26,18 @@ impl WithheldEffects {
         }
         self.databases.extend(write.databases.iter().map(|db| (*db, number)));
         self.definitions.extend(write.definitions.keys().map(|name| (name.clone(), number)));
+        self.add_dropped(number, write);
+    }
+
+    /// The jobs and stream entries of a dropped write stay withheld. Its keys count as changed instead.
+    pub(super) fn add_dropped(&mut self, number: u64, write: &Footprint) {
         self.additions.extend(write.additions.iter().map(|addition| (*addition, number)));
+    }
+
+    pub(super) fn has_written(&self, at: &DbKey) -> bool {
+        self.written_keys.contains_key(at)
+            || self.databases.contains_key(&Some(at.0))
+            || self.databases.contains_key(&None)
     }
 
     /// The last withheld write that a write depends on.

@@ -21,7 +21,7 @@ use crate::command::{Region, named};
 use crate::lost_writes::Commands;
 use crate::psync::documents::slices;
 use crate::state::contents::take_whole;
-use crate::state::footprint::{Footprint, Source};
+use crate::state::footprint::{EarlierTtl, Footprint, Source};
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::regions::Buffers;
 use crate::state::regions::changeset::{Changeset, from_bytes, parse_body};
@@ -141,11 +141,21 @@ impl VoidWrites {
                 if time_ms >= since_ms && effect.is_replayed() {
                     let at = (db, key.into());
                     self.bases.note_write(keyspace, &at, header, time_ms);
-                    write.keys.push(at);
+                    if effect.op() == Op::Ttl {
+                        let last_ms = self.expiries.of(db, key, None, self.count).expiry_ms;
+                        let ttl = EarlierTtl::Extended { earlier_ms: number(&effect.parse().1, 0), last_ms };
+                        write.earlier_ttls.entry(at.clone()).or_insert(Some(ttl));
+                    } else if effect.op().is_whole() {
+                        write.earlier_ttls.entry(at.clone()).or_insert(None);
+                    }
                     write.has_decided |= effect.is_conditional() && !effect.op().is_whole();
                     write
                         .lines
                         .extend(self.lines(keyspace, db, key, &effect).into_iter().map(|line| (db, line)));
+                    if std::mem::take(&mut self.queues.has_changed_jobs) && !self.queues.in_inherited_job {
+                        write.queues.insert(at.clone());
+                    }
+                    write.keys.push(at);
                 }
                 continue;
             }
@@ -173,6 +183,7 @@ impl VoidWrites {
             }
         }
 
+        grouping.writes.iter_mut().for_each(|write| self.queues.note_guarded(write));
         let writes = grouping.writes.into_iter().filter(|write| !write.lines.is_empty());
         writes.map(|write| self.annotate(keyspace, write.finish())).collect()
     }
@@ -203,6 +214,8 @@ impl VoidWrites {
             lifetime.expiry_ms = 0;
         }
         let expiry_ms = lifetime.expiry_ms;
+        let own_ms = effect.parse().0;
+        let longer_ms = if own_ms.min(expiry_ms) == 0 { 0 } else { own_ms.max(expiry_ms) };
         let whole = args.first().filter(|_| op == Op::Put).and_then(|whole| take_whole(whole, rules));
         let was_lock = self.locks.remove(&at);
         match (op, &whole) {
@@ -220,6 +233,7 @@ impl VoidWrites {
                     expiry_ms,
                     number(&args, 0),
                     has_condition.into(),
+                    longer_ms,
                 ]
                 .map(text);
                 return vec![script(EXPIRE, key, times.iter().map(Vec::as_slice))];
@@ -231,7 +245,7 @@ impl VoidWrites {
             }
             _ if op.is_whole() => {
                 let last =
-                    Effect { bytes: encode(&mut Vec::new(), op as u8, expiry_ms, &args), ..effect.clone() };
+                    Effect { bytes: encode(&mut Vec::new(), op as u8, longer_ms, &args), ..effect.clone() };
                 let (line, new) = (
                     last.command_line(key, rules),
                     (op == Op::Put).then_some((expiry_ms, effect.is_conditional())),
@@ -273,6 +287,7 @@ impl VoidWrites {
     /// The writes that bring back keys whose TTL was extended, and repeat the changes of job queues.
     #[must_use]
     pub fn finish(mut self, keyspace: &Keyspace) -> Vec<Commands> {
+        let guarded = std::mem::take(&mut self.queues.guarded);
         let queues = std::mem::take(&mut self.queues).finish(keyspace);
         let restored = self.keys.iter().filter(|(_, changed)| changed.is_restored == Some(true));
         let restores = restored.filter_map(|((db, key), changed)| {
@@ -282,6 +297,7 @@ impl VoidWrites {
         let annotated = restores.chain(queues).map(|commands| {
             let mut footprint = Footprint::of_encoded(&commands);
             footprint.mark_net_change();
+            footprint.needs.extend(footprint.keys.keys().filter_map(|at| guarded.get(at)));
             self.annotate(keyspace, (footprint, commands))
         });
         annotated.collect()

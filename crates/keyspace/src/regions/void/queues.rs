@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use quorate_data::types::queue::{Queue, QueueUndo, State};
 
 use super::encoded;
+use super::writes::VoidWrite;
 use crate::lost_writes::{Commands, queues};
 use crate::state::deferred_effects::{ChangedQueue, DbKey};
 use crate::state::keyspace::Keyspace;
@@ -23,6 +24,10 @@ pub(super) struct VoidQueues {
     changed: BTreeMap<DbKey, (Before, ChangedQueue)>,
     /// The effects are those of a job with CALL that the target has too, and runs itself.
     pub(super) in_inherited_job: bool,
+    /// The last effect has added a job, or is that of QJOB.
+    pub(super) has_changed_jobs: bool,
+    /// A number for each queue whose net change needs writes that may be withheld.
+    pub(super) guarded: BTreeMap<DbKey, usize>,
 }
 
 impl VoidQueues {
@@ -37,7 +42,22 @@ impl VoidQueues {
             });
     }
 
+    /// Makes the net change of a queue wait for a write that has changed its jobs depending on another key.
+    pub(super) fn note_guarded(&mut self, write: &mut VoidWrite) {
+        for at in &write.queues {
+            if !write.lines.is_empty() || (write.has_decided && write.keys.iter().any(|other| other != at)) {
+                let next = self.guarded.len();
+                write.additions.push(*self.guarded.entry(at.clone()).or_insert(next));
+            }
+        }
+        // Only a write with a command can be withheld.
+        if write.lines.is_empty() && !write.additions.is_empty() {
+            write.lines.push((0, vec![b"PING".to_vec()]));
+        }
+    }
+
     pub(super) fn created(&mut self, at: DbKey, queue: &Queue) {
+        self.has_changed_jobs = true;
         let mut changed = ChangedQueue::default();
         let jobs = if self.in_inherited_job { &mut changed.derived_jobs } else { &mut changed.jobs };
         jobs.extend(queue.jobs_from(0).map(|job| job.number));
@@ -66,6 +86,7 @@ impl VoidQueues {
             })
         };
         for (number, is_added) in undo.jobs() {
+            self.has_changed_jobs |= is_added || deltas.len() > 2;
             if deltas.len() > 2
                 && redo.job(number).is_none()
                 && undo.job(number).is_some_and(|job| !job.is_done())

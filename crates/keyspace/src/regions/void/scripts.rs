@@ -79,10 +79,12 @@ pub(super) const REMOVE: &[u8] = on_key!(
 );
 /// The further arguments are the new expiry time, the one that it has replaced, and 1 if the write had a condition. It does not shorten a
 /// TTL that the target has changed, nor extend that of a newer lock. The first argument is 0 unless the file cannot restore the key.
+/// The fifth is the expiry time for a key that still has the replaced one.
 pub(super) const EXPIRE: &[u8] = on_key!(
     "if has_expired and not is_past(ARGV[2]) then return conflict(' has expired') end \
-     if ARGV[2] == '0' then redis.call('PERSIST', KEYS[1]) \
-     elseif math.max(redis.call('PEXPIRETIME', KEYS[1]), 0) == tonumber(ARGV[3]) then redis.call('PEXPIREAT', KEYS[1], ARGV[2]) \
+     local is_unchanged = math.max(redis.call('PEXPIRETIME', KEYS[1]), 0) == tonumber(ARGV[3]) \
+     if ARGV[is_unchanged and 5 or 2] == '0' then redis.call('PERSIST', KEYS[1]) \
+     elseif is_unchanged then redis.call('PEXPIREAT', KEYS[1], ARGV[5]) \
      elseif ARGV[4] == '0' or redis.call('TYPE', KEYS[1]).ok ~= 'string' then redis.call('PEXPIREAT', KEYS[1], ARGV[2], 'GT') end"
 );
 /// The further arguments are an expiry time or 0, and a DUMP payload.

@@ -3,6 +3,8 @@
 //! From cluster version 9 on, a note ends each transaction. Before it, the effects of one millisecond form one write. A ONCE request is a
 //! write of its own, which the target skips if it has executed a retry.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use quorate_inject::{Bug, is_injected};
 
 use super::encoded;
@@ -10,7 +12,7 @@ use super::scripts::{Write, as_request};
 use crate::lost_writes::Commands;
 use crate::psync::documents::slices;
 use crate::state::deferred_effects::DbKey;
-use crate::state::footprint::Footprint;
+use crate::state::footprint::{EarlierTtl, Footprint};
 use crate::state::regions::note::Executed;
 
 /// One write, while it is collected.
@@ -21,6 +23,11 @@ pub(super) struct VoidWrite {
     pub(super) keys: Vec<DbKey>,
     /// It is more than plain additions, so it depends on all its keys.
     pub(super) has_decided: bool,
+    /// The queues in which it has added jobs or used QJOB, and the numbers by which their net changes need it.
+    pub(super) queues: BTreeSet<DbKey>,
+    pub(super) additions: Vec<usize>,
+    /// `None` for a key that it has replaced before any change of its TTL.
+    pub(super) earlier_ttls: BTreeMap<DbKey, Option<EarlierTtl>>,
     effects: usize,
     time_ms: u64,
     request: Option<(u64, Executed)>,
@@ -98,6 +105,10 @@ impl Grouping {
             if let Some(whole) = previous.filter(|whole| whole.request.is_none() && part.request.is_none()) {
                 whole.lines.append(&mut part.lines);
                 whole.keys.append(&mut part.keys);
+                whole.queues.extend(part.queues);
+                for (at, ttl) in part.earlier_ttls {
+                    whole.earlier_ttls.entry(at).or_insert(ttl);
+                }
                 whole.has_decided |= part.has_decided;
                 whole.effects += part.effects;
             } else {
@@ -112,7 +123,8 @@ impl Grouping {
 impl VoidWrite {
     /// Its footprint without bases, and its commands.
     pub(super) fn finish(self) -> (Footprint, Commands) {
-        let mut footprint = Footprint::default();
+        let earlier_ttls = self.earlier_ttls.into_iter().filter_map(|(at, ttl)| Some((at, ttl?))).collect();
+        let mut footprint = Footprint { additions: self.additions, earlier_ttls, ..Footprint::default() };
         for (mut db, line) in self.lines.iter().map(|(db, line)| (*db, line)) {
             footprint.add(&mut db, &slices(line));
         }

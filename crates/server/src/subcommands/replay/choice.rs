@@ -60,6 +60,18 @@ fn examine(path: &Path) -> anyhow::Result<Candidate> {
 /// Returns the file to replay, and prints what becomes of each.
 pub(super) fn most_complete(paths: &[PathBuf]) -> anyhow::Result<PathBuf> {
     let mut files = paths.iter().map(|path| files_at(path)).collect::<anyhow::Result<Vec<_>>>()?.concat();
+
+    // The definitions of a removed region overlap with no file of writes.
+    let has_definitions = |file: &PathBuf| name_of(file).ends_with("-functions.resp");
+    if !files.iter().all(has_definitions) {
+        for file in files.extract_if(.., |file| has_definitions(file)) {
+            writeln!(
+                io::stdout(),
+                "{}: functions and search indexes, not used: replay it separately",
+                file.display()
+            )?;
+        }
+    }
     if files.len() <= 1 {
         return files.pop().context("there is no lost-writes file in these directories");
     }
