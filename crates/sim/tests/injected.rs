@@ -226,7 +226,7 @@ fn bugs_of_regions_are_caught() {
             Promise::OneWriter
         }
         // A leader would overwrite the committed entries of another.
-        Bug::FencedRegionElects => Promise::Assertions,
+        Bug::FencedRegionElects => Promise::OneWriter,
         Bug::BacklogPurged => Promise::Heals,
         _ => Promise::HonestRpo,
     });

@@ -87,8 +87,12 @@ async fn store(
     number: u64,
     steps: &[(&[u8], &[u8])],
 ) -> Result<(), TxnError> {
-    txn.prepare(&BTreeMap::from([(0, LockRequest { slots: Some(NO_SLOTS), ..LockRequest::default() })]))
-        .await?;
+    // Cluster version 6 has no locks on slots.
+    let exclusion = match node.replica.with_keyspace(|k| k.level().scales_out) {
+        true => LockRequest { slots: Some(NO_SLOTS), ..LockRequest::default() },
+        false => LockRequest { whole_shard: true, ..LockRequest::default() },
+    };
+    txn.prepare(&BTreeMap::from([(0, exclusion)])).await?;
     if next_chunk(node, id).await.map_err(TxnError::Failed)? != number {
         return Err(TxnError::WatchBroken);
     }

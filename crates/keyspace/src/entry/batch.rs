@@ -721,8 +721,8 @@ mod tests {
     #[test]
     fn a_newer_batch_is_distinguished_from_a_damaged_one() {
         let mut payload = sample();
-        payload[1] = 9;
-        assert_eq!(parse_header(&payload), Err(BatchError::Unsupported { format: FORMAT, semantics: 9 }));
+        payload[1] = 99;
+        assert_eq!(parse_header(&payload), Err(BatchError::Unsupported { format: FORMAT, semantics: 99 }));
         assert_eq!(parse_header(&payload[..2]), Err(BatchError::Damaged));
     }
 

@@ -273,6 +273,8 @@ fn a_ttl_that_has_ended_removes_nothing_newer() {
         ("HSETEX k EX 5 FIELDS 1 f 1", "HINCRBY k f 1", "HPERSIST k FIELDS 1 f", 1, 0),
         ("", "HSETEX k EX 1 FIELDS 1 f 1", "HSET k f 2", 1, 1),
         ("", "SADD k m; SEXPIRE k 1 MEMBERS 1 m", "SADDEX k EX 900 MEMBERS 1 m", 1, 1),
+        ("", "INCR k; EXPIRE k 1; INCR k", "SET k 1 EX 900", 1, 2),
+        ("", "RPUSH k a; EXPIRE k 1; LPOP k", "RPUSH k b; EXPIRE k 900", 1, 1),
         ("SET k a EX 900", "SET k b EX 1; DEL k", "", 0, 1),
         ("SET k a NX EX 3", "EXPIRE k 900 GT; DELEX k IFEQ a", "SET k b NX EX 100", 1, 1),
         ("HSETEX k EX 3 FIELDS 1 f 1", "HPERSIST k FIELDS 1 f", "", 0, 1),

@@ -2,7 +2,6 @@
 //!
 //! Each line is a warning. Status shows them until the operator deletes the file.
 
-use std::io;
 use std::path::PathBuf;
 
 use super::Identity;
@@ -11,44 +10,62 @@ use crate::durable::write_atomically;
 const FILE: &str = "lost-history";
 const FILE_BYTES_MAX: usize = 16 << 10;
 
+/// The lines of the file, so that status reads no disk.
+#[derive(Default)]
+pub(super) struct KnownLosses {
+    text: String,
+    /// Only then does a missing file mean that the operator has deleted it.
+    is_stored: bool,
+}
+
 impl Identity {
+    /// Reads the file at startup. Blocks.
+    pub(super) fn load_losses(&self) {
+        let bytes = self.env.disk.read(&self.losses_path(), 0, FILE_BYTES_MAX).unwrap_or_default();
+        let text = String::from_utf8_lossy(&bytes).replace(|c: char| c.is_control() && c != '\n', " ");
+        self.known().losses = KnownLosses { is_stored: !text.is_empty(), text };
+    }
+
     /// Logs a loss and stores it, unless it is known. Blocks.
     pub(crate) fn store_loss(&self, loss: &str) {
-        let mut text = self.read_losses();
-        if text.lines().any(|known| known == loss) {
+        let losses = &mut self.known().losses;
+        if losses.text.lines().any(|known| known == loss) {
             return;
         }
         tracing::error!("{loss}");
-        text.extend([loss, "\n"]);
-        if text.len() <= FILE_BYTES_MAX
-            && let Err(error) = self.write_losses(text)
-        {
-            tracing::error!(%error, "cannot write {}", self.losses_path().display());
+        if losses.text.len() + loss.len() >= FILE_BYTES_MAX {
+            return;
+        }
+
+        losses.text.extend([loss, "\n"]);
+        match self.env.disk.run(write_atomically(self.losses_path(), losses.text.clone().into())) {
+            Ok(()) => losses.is_stored = true,
+            Err(error) => tracing::error!(%error, "cannot write {}", self.losses_path().display()),
         }
     }
 
-    /// A warning for each stored loss. Blocks.
+    /// Ends the warnings if the operator has deleted the file. Blocks, but only while there are warnings.
+    pub(crate) fn forget_deleted_losses(&self) {
+        let losses = &mut self.known().losses;
+        if losses.is_stored && matches!(self.env.disk.len(&self.losses_path()), Ok(None)) {
+            *losses = KnownLosses::default();
+        }
+    }
+
     pub(super) fn loss_warnings(&self) -> Vec<String> {
+        let text = self.known().losses.text.clone();
+        let path = self.losses_path();
         let warning = |loss| {
             format!(
                 "node {}: {loss}. See the runbook \"Volume restore\", and then delete {}",
                 self.node_id(),
-                self.losses_path().display()
+                path.display()
             )
         };
-        self.read_losses().lines().map(warning).collect()
+        text.lines().map(warning).collect()
     }
 
     fn losses_path(&self) -> PathBuf {
         self.dir().join(FILE)
-    }
-
-    fn read_losses(&self) -> String {
-        let bytes = self.env.disk.read(&self.losses_path(), 0, FILE_BYTES_MAX).unwrap_or_default();
-        String::from_utf8_lossy(&bytes).replace(|c: char| c.is_control() && c != '\n', " ")
-    }
-
-    fn write_losses(&self, text: String) -> io::Result<()> {
-        self.env.disk.run(write_atomically(self.losses_path(), text.into()))
     }
 }

@@ -166,6 +166,7 @@ struct KnownMembers {
     undecided: BTreeMap<NodeId, RunId>,
     /// When each node has last shown another history without either node stopping. The two logs store that conflict.
     open_conflicts: BTreeMap<NodeId, Instant>,
+    losses: known_losses::KnownLosses,
     /// The highest cluster version that each peer reported in its handshake.
     newest: BTreeMap<NodeId, u16>,
 }
@@ -248,6 +249,7 @@ impl Identity {
             identity.integrity.repaired(identity.path.display(), "its checksum has corrected one byte");
         }
         identity.repair_secret()?;
+        identity.load_losses();
         Ok(Arc::new(identity))
     }
 

@@ -209,7 +209,9 @@ impl VoidWrites {
     fn lines(&mut self, keyspace: &Keyspace, db: usize, key: &[u8], effect: &Effect) -> Vec<Line> {
         let (op, (_, args), rules) = (effect.op(), effect.parse(), &keyspace.settings.rules);
         let (at, mut lifetime) = ((db, key.to_vec()), self.expiries.of(db, key, None, self.count));
-        if effect.parse().0 == 0 && op != Op::Ttl {
+        // An addition to a key that has expired since needs that time, so that it stays out of a newer key.
+        let is_part_of_expired = !op.is_whole() && is_past(lifetime.expiry_ms, keyspace.time_ms());
+        if effect.parse().0 == 0 && op != Op::Ttl && !is_part_of_expired {
             // The later write that gives the key a TTL may be withheld.
             lifetime.expiry_ms = 0;
         }

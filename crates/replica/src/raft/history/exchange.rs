@@ -40,6 +40,7 @@ impl Consensus {
             due.retain(|id| self.peers.is_refused(*id));
             if last_round.elapsed() >= ROUND_INTERVAL {
                 last_round = Instant::now();
+                self.identity.forget_deleted_losses();
                 due.extend(self.identity.stopped_members().into_keys());
                 due.extend(self.peers.ids().into_iter().filter(|_| !self.history.quorum().is_serving));
             }

@@ -148,6 +148,10 @@ impl LogSummary {
     }
 
     fn store(&self, positions: &[Position]) {
+        // This write syncs the snapshot directory, which would hide the bug.
+        if is_injected(Bug::FoundSnapshotNotSynced) {
+            return;
+        }
         let contents = encode(&(self.cluster, positions));
         let checksum = crc32c::crc32c(&contents).to_le_bytes();
         let ops = write_atomically(self.dir.join(FILE), [&checksum[..], &contents].concat().into());

@@ -2,31 +2,40 @@
 
 use std::io;
 
-use quorate_log::{IndexTerm, Log, ShardId};
+use futures_util::future::try_join_all;
+use quorate_log::{IndexTerm, Log, ShardId, stored_commits};
 
-use super::Repair;
 use super::peers::Client;
 use crate::codec::decode;
 use crate::identity::contradiction::{Cause, Contradiction};
 use crate::identity::position::{Position, first_term_conflict};
 use crate::raft::history::summary::LogSummary;
 use crate::recovery::data_directory::snapshot_dir;
+use crate::transport::Dialer;
 use crate::transport::repair::{Download, RepairRequest};
 
-impl Repair {
-    /// Stores a contradiction, and fails, if one of the `peers` has replaced a committed entry of this log.
+impl Client {
+    /// Checks each shard of a damaged log.
+    pub(super) async fn check_all_histories(&self, log: &Log) -> io::Result<()> {
+        let marks = stored_commits(&*self.dialer.env.disk, &self.dialer.identity.dir().join("log"))?;
+        try_join_all(marks.into_iter().map(|(shard, mark)| self.check_history(log, shard, Some(mark))))
+            .await
+            .map(drop)
+    }
+
+    /// Stores a contradiction, and fails, if a peer has replaced a committed entry of this log.
     ///
     /// `behind_damage` is a committed entry that the readable part of the log may lack.
     pub(super) async fn check_history(
         &self,
-        peers: &Client,
         log: &Log,
         shard: ShardId,
         behind_damage: Option<IndexTerm>,
     ) -> io::Result<()> {
-        let dir = snapshot_dir(self.identity.dir(), shard);
-        let own = LogSummary::open(log.clone(), shard, self.env.disk.clone(), dir, self.identity.cluster());
-        let forced_term = self.identity.proposal_floor();
+        let Dialer { env, identity, .. } = &self.dialer;
+        let dir = snapshot_dir(identity.dir(), shard);
+        let own = LogSummary::open(log.clone(), shard, env.disk.clone(), dir, identity.cluster());
+        let forced_term = identity.proposal_floor();
         let mark = behind_damage.filter(|(_, term)| *term >= forced_term).map(|(index, term)| Position {
             index,
             term,
@@ -40,9 +49,9 @@ impl Repair {
             Ok(in_log.or(first_term_conflict(mark.as_slice(), &other)))
         };
         let request = RepairRequest::History { shard: shard.0 };
-        let Some((index, peer)) = peers.first(request, compare).await else { return Ok(()) };
+        let Some((index, peer)) = self.first(request, compare).await else { return Ok(()) };
 
         let cause = Cause::OtherHistory { shard: shard.0, index };
-        Err(self.identity.store_contradiction(Contradiction { cause, common: None, addresses: vec![peer] }))
+        Err(identity.store_contradiction(Contradiction { cause, common: None, addresses: vec![peer] }))
     }
 }

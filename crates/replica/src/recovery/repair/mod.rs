@@ -22,10 +22,9 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
-use futures_util::future::try_join_all;
 use quorate_env::{Env, Listener, LocalBoxFuture};
 use quorate_inject::{Bug, is_injected};
-use quorate_log::{Damage, DamagedEntry, Log, Options, Patch, Recovery, Remedy, stored_commits};
+use quorate_log::{Damage, DamagedEntry, Log, Options, Patch, Recovery, Remedy};
 
 use crate::durable::durable;
 use crate::identity::Identity;
@@ -92,10 +91,12 @@ impl Repair {
             // Without its vote the node must ask all voters for their terms, and a shortened log may not name them all.
             let may_discard = !recovery.vote_lost;
             let attempt = async |peers: &peers::Client| match fetch_entry(peers, entry.as_ref()).await {
-                None if may_discard => others_have_everything(peers).await.then_some(None),
-                fetched => fetched.map(Some),
+                None if may_discard && others_have_everything(peers).await => {
+                    Some(peers.check_all_histories(&log).await.map(|()| None))
+                }
+                fetched => fetched.map(|patch| Ok(Some(patch))),
             };
-            match self.peers.wait_for(&damage, attempt).await? {
+            match self.peers.wait_for(&damage, attempt).await?.transpose()? {
                 None => return Ok((log, recovery)),
                 Some(Some((patch, peer))) => {
                     patch.apply(&*disk)?;
@@ -103,15 +104,7 @@ impl Repair {
                         .integrity()
                         .repaired(&damage, format_args!("the entry was copied from {peer}"));
                 }
-                Some(None) => {
-                    let peers = self.peers.client(None);
-                    let marks = stored_commits(&*disk, &dir)?.into_iter();
-                    try_join_all(
-                        marks.map(|(shard, mark)| self.check_history(&peers, &log, shard, Some(mark))),
-                    )
-                    .await?;
-                    return self.discard(&dir, options, &damage).await;
-                }
+                Some(None) => return self.discard(&dir, options, &damage).await,
             }
         }
     }

@@ -42,7 +42,7 @@ pub(super) struct RepairPeers {
 
 /// Sends repair requests to all known peers.
 pub(super) struct Client {
-    dialer: Dialer,
+    pub(super) dialer: Dialer,
     addrs: BTreeSet<String>,
 }
 

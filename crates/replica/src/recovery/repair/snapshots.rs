@@ -122,7 +122,7 @@ impl Repair {
         let receive = async |download| receive(&store, download, index, is_for_witness).await;
         let attempt = async |peers: &Client| peers.first_except(&excluded, request, &receive).await;
         let Some(((meta, file), peer)) = self.peers.wait_for(&why, attempt).await? else { return Ok(()) };
-        self.check_history(&self.peers.client(Some(&peer)), log, shard, None).await?;
+        self.peers.client(Some(&peer)).check_history(log, shard, None).await?;
         // In this order, a crash leaves the log demanding a snapshot that is at least as recent.
         if let Some(last) = meta.last_log_id {
             align_log(log, shard, (last.index, term_of(&last))).await?;
