@@ -24,7 +24,7 @@ def copy_running(*nodes):
 
 
 def warns(node, text):
-    return text in run("status", "--addr", node.address)[1]
+    return text in run("status", "--addr", f"{node.host}:{node.port}")[1]
 
 
 def test_status_names_a_follower_with_a_short_log(make_cluster):
