@@ -47,23 +47,23 @@ fn the_operator_finds_nodes_that_serve_after_they_were_given_up() {
 
 #[test]
 fn the_operator_finds_repeated_tokens() {
-    find(Bug::ForkRepeatsTokens, Promise::TokensGrow, 31);
+    find(Bug::ForkRepeatsTokens, Promise::TokensGrow, 84);
 }
 
 #[test]
 #[ignore = "make operator-bugs"]
 fn the_operator_finds_an_older_copy_that_votes_after_a_restart() {
-    find(Bug::RestartForgetsRefusal, Promise::NoLostAck, 0);
+    find(Bug::RestartForgetsRefusal, Promise::NoLostAck, 5);
 }
 
 #[test]
 #[ignore = "make operator-bugs"]
 fn the_operator_finds_an_older_copy_that_is_a_second_writer() {
-    find(Bug::CopyIsNotInformed, Promise::OneWriter, 0);
+    find(Bug::CopyIsNotInformed, Promise::OneWriter, 6);
 }
 
 #[test]
 #[ignore = "make operator-bugs"]
 fn the_operator_finds_backups_that_join_two_histories() {
-    find(Bug::BackupTrustsIndex, Promise::Restorable, 0);
+    find(Bug::BackupTrustsIndex, Promise::Restorable, 1);
 }
