@@ -298,8 +298,14 @@ impl Cluster {
         let (identity, view) = (self.consensus().identity(), self.consensus().view());
         let own = identity.timeline();
         let has_expired = own.promised > own.term && self.inner.regions.has_promise_expired();
-        let warning = "it has promised a takeover that is not finished: run QUORATE REGION TAKEOVER again";
-        self.set_process_warning("takeover", has_expired.then(|| warning.to_owned()));
+        // The node has stored the new timeline, but lacks the entry of the takeover, so it cannot be elected.
+        let is_stalled = !own.is_final()
+            && self.inner.may_take_over(&view)
+            && self.inner.regions.has_promise_expired()
+            && !self.can_serve_reads();
+        let warning = "it has promised a takeover that is not finished: run QUORATE REGION TAKEOVER again. If the cluster serves \
+                       without this node, replace the node instead";
+        self.set_process_warning("takeover", (has_expired || is_stalled).then(|| warning.to_owned()));
         if !has_expired {
             return Ok(());
         }
