@@ -2,7 +2,6 @@
 
 import re
 import shutil
-import time
 
 import pytest
 from backups import run, warnings
@@ -27,11 +26,10 @@ def copy_volume(node):
 
 
 def roll_back(node):
-    """Leaves the node stopped, for longer than an idle region is silent."""
+    """Leaves the node stopped."""
     node.kill()
     shutil.rmtree(node.folder)
     shutil.move(f"{node.folder}.copy", node.folder)
-    time.sleep(1.3)
 
 
 def confirm(node, *write):
