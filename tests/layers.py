@@ -18,6 +18,7 @@ LAYERS = {
         "clock codec timing",
         "changesets conflict_archive snapshot",
         "identity",
+        "dropped",
         "transport",
         "raft",
         "write",

@@ -7,6 +7,7 @@ import time
 import pytest
 from backups import run, warnings
 from cluster import eventually
+from injection import require_bug
 from test_health import http
 
 # The seconds for which a node runs alone. On a slow machine, a load merely stalls at an earlier step.
@@ -54,6 +55,14 @@ def test_keys_are_refused_until_the_load_is_complete(waiting, tmp_path):
         assert {replies.readline() for _ in range(chunks.count(b"\r\nLOAD\r\n"))} == {b"+OK\r\n"}
     assert waiting.call("MGET", "balance", "name", "other") == [b"100", b"first", None]
     eventually(lambda: http(waiting, "/health/ready")[0] == 200, "the node is ready")
+
+
+def test_without_the_refusal_a_client_would_miss_its_keys(waiting):
+    waiting.kill()
+    waiting.environment["QUORATE_INJECT_BUG"] = "ServesBeforeKeyLoad"
+    wait_started(waiting.launch())
+    require_bug(waiting)
+    assert eventually(lambda: waiting.call("MGET", "balance"), "the node serves") == [None]
 
 
 def test_status_names_the_command_that_abandons_the_load(waiting):

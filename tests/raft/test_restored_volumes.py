@@ -6,6 +6,7 @@ import shutil
 import pytest
 from backups import run
 from cluster import eventually
+from injection import require_bug
 from test_groups import groups
 from test_identity import ends
 from test_reverted_volumes import revert, start, write
@@ -54,13 +55,16 @@ def test_a_node_that_joined_after_the_copies_is_reported_and_can_be_recovered(ma
 
     for node in restored:
         node.kill()
+    assert "has another history" in run("recover", "--data-dir", newer.folder)[1]
     code, text = run("recover", "--data-dir", newer.folder, "--accept-loss", "--yes", "--replace")
     assert code == 0, text
     start(newer)
     assert newer.call("DBSIZE") == 20
 
 
-def test_a_restored_host_of_a_spread_shard_is_reported_until_the_file_is_deleted(make_cluster):
+@pytest.fixture
+def spread(make_cluster):
+    """Two nodes that host one shard each. The volume of the second has a copy that lacks the last writes."""
     cluster = make_cluster(["shards=2", "shard-placement=spread", "shard-groups=2", "replication-factor=1"]).start(2)
     first, second = cluster.nodes
 
@@ -80,7 +84,12 @@ def test_a_restored_host_of_a_spread_shard_is_reported_until_the_file_is_deleted
 
     eventually(is_recorded, "its start is recorded")
     copy_running(second)
-    write(first, "later", 40)
+    write(first, "later", 200)
+    return first, second
+
+
+def test_a_restored_host_of_a_spread_shard_is_reported_until_the_file_is_deleted(spread):
+    first, second = spread
     revert(second)
     second.launch()
     eventually(lambda: warns(first, "has lost acknowledged writes"), "status warns")
@@ -90,3 +99,68 @@ def test_a_restored_host_of_a_spread_shard_is_reported_until_the_file_is_deleted
         return not warns(first, "has lost acknowledged writes")
 
     eventually(is_dismissed, "the warning ends with its file")
+
+
+@pytest.mark.parametrize("bug", [None, "SeenEntryForgotten"])
+def test_a_restored_host_is_reported_by_a_node_that_has_restarted_too(spread, bug):
+    first, second = spread
+
+    def stored():
+        return [file.read_bytes() for file in sorted(first.folder.rglob(".seen"))]
+
+    def wait_until_stored():
+        before = stored()
+        eventually(lambda: first.call("DEL", *range(20)) == 0 and stored() != before, "the node has stored a later entry")
+
+    wait_until_stored()
+    first.kill()
+    revert(second)
+    first.environment["QUORATE_INJECT_BUG"] = bug
+    start(first, second)
+    require_bug(first)
+    # The file keeps its entry until that is checked.
+    wait_until_stored()
+    assert warns(first, "has lost acknowledged writes") == (bug is None)
+
+
+@pytest.mark.parametrize("case", ["small", "large", "damaged"])
+def test_a_history_that_no_node_can_confirm_is_not_erased(make_cluster, tmp_path, case):
+    cluster = make_cluster(["shards=1", "log-keep-size=0", "follower-log-max=1mb", "segment-size=1mb"]).start(3)
+    away = cluster.others(cluster.leader())[0]
+    others = cluster.others(away)
+
+    def compact(node):
+        segment = max(node.folder.glob("log/*.log"))
+        eventually(lambda: node.call("SET", "large", "x" * 2**21) and node.call("SAVE") and not segment.exists(), "it compacts", 90)
+
+    compact(away)
+    cluster.leader().call("SET", "early", 1)
+    assert away.call("GET", "early") == b"1"
+    away.terminate()
+    for node in others:
+        compact(node)
+    for node in others:
+        node.terminate()
+        (node.folder / "snapshots/.history").unlink()
+    start(*others)
+
+    if case == "large":
+        with (away.folder / "snapshots/sparse").open("wb") as file:
+            file.truncate(2**31)
+    if case == "damaged":
+        for file in away.folder.glob("snapshots/*.snap"):
+            file.unlink()
+    away.launch()
+
+    if case == "large":
+        eventually(lambda: warns(others[0], "refuses a snapshot"), "status warns")
+        assert any(b"early" in file.read_bytes() for file in away.folder.glob("log/*.log"))
+        (away.folder / "lost-history").unlink()
+    else:
+        eventually(lambda: warns(others[0], "dropped-1 has a copy"), "status warns")
+        assert any(b"early" in file.read_bytes() for file in away.folder.glob("dropped-1/log/*.log"))
+    assert eventually(lambda: away.call("GET", "early"), "the node catches up") == b"1"
+
+    if case == "small":
+        code, text = run("restore", away.folder / "dropped-1", "--data-dir", tmp_path / "restored")
+        assert code == 0, text

@@ -5,6 +5,7 @@ import time
 
 import pytest
 from cluster import eventually
+from injection import require_bug
 from lossy_relay import LossyRelay
 from test_active_regions import group, merge, region  # noqa: F401
 from test_group_histories import copy_volume, roll_back, start
@@ -46,6 +47,20 @@ def test_wait_does_not_confirm_a_write_that_its_home_has_lost(regions):
         assert east.call("MGET", "home:a", "home:b") == [None, None] and east.call("LLEN", "home:list") == 1
         assert [client.pipeline([WAIT, WAIT]) for client in (plain, blocking, continuing)] == [[0, 0]] * 3
         assert plain.pipeline([("SET", "home:a", 2), WAIT]) == ["OK", 1]
+
+
+def test_the_number_of_a_changeset_alone_would_confirm_a_lost_write(regions):
+    east, west, relay = regions
+    west.terminate()
+    west.environment["QUORATE_INJECT_BUG"] = "WaitTrustsChangesetNumber"
+    start(west)
+    require_bug(west)
+    with west.connect(60) as client:
+        eventually(lambda: client.call("SET", "home:a", 1), "west forwards a write")
+        roll_back(east)
+        start(east)
+        relay.restore()
+        assert client.call(*WAIT) == 1 and east.call("GET", "home:a") is None
 
 
 def test_wait_confirms_a_write_that_has_survived_a_crash_of_its_home(regions):

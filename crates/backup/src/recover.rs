@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use anyhow::{Context, bail};
 use quorate_env::{Env, real};
 use quorate_replica::calendar::utc;
-use quorate_replica::recovery::dropped;
+use quorate_replica::dropped;
 use quorate_replica::recovery::point_in_time::{self, DeletionReport};
 use quorate_replica::recovery::predecessor::{Predecessor, Succession};
 use quorate_replica::recovery::unsafe_recovery::{
@@ -252,6 +252,7 @@ fn as_json(found: &Inspection, ends: &ConsistentCut, new: Option<&NewCluster>) -
         "sure": found.is_trusted(),
         "doubts": loss_reasons(found),
         "damage": damage,
+        "contradiction": found.contradiction,
         "voters": found.voters,
         "members": members,
         "shards": shards.collect::<Vec<_>>(),
@@ -319,6 +320,10 @@ fn describe_directory(found: &Inspection) -> String {
     }
     for why in loss_reasons(found) {
         let _ = writeln!(text, "{:<18} {why}", "why recovering");
+    }
+    if let Some(why) = &found.contradiction {
+        let advice = "Other nodes may have writes that it lacks: see the runbook \"Volume restore\"";
+        let _ = writeln!(text, "{:<18} {why}. {advice}", "why stopped");
     }
     for (id, member) in &found.members {
         let _ = writeln!(text, "{:<18} {id}: {}, bus {}", "member", member.addr, member.bus);

@@ -323,7 +323,7 @@ impl Cluster {
     /// Whether the cluster comes from `quorate restore --keys-to`, and has not loaded all keys yet. Cheap.
     #[must_use]
     pub fn lacks_keys(&self) -> bool {
-        self.health().lacks_keys.load(Ordering::Relaxed)
+        self.health().lacks_keys.load(Ordering::Relaxed) && !is_injected(Bug::ServesBeforeKeyLoad)
     }
 
     /// Sets why this active-active region refuses commands on keys, if it does.

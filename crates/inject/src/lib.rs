@@ -149,6 +149,8 @@ bugs! {
     ResultPrecedesRebuild,
     /// Two histories of a region are compared only by their last changesets (R206).
     PausesIgnored,
+    /// `QUORATE REGION WAIT` takes the number of a changeset for proof that the home still has a forwarded write (R206).
+    WaitTrustsChangesetNumber,
     /// The result of a ONCE request stays in the region that has executed it (R208).
     OnceResultStays,
     /// A command sees the old value of a key that a finished rebuild has not installed yet (R171).
@@ -271,6 +273,14 @@ bugs! {
     CommitIndexForgotten,
     /// Log compaction makes a node forget the positions that identify its history.
     CompactionForgetsHistory,
+    /// A snapshot replaces committed entries that the leader's summary does not cover, and no copy is kept (R5).
+    UncomparedLogIsReplaced,
+    /// A node that has lost the positions of its compacted entries does not take them from its leader.
+    LostSummaryStaysLost,
+    /// A restart makes a non-hosting node forget the last entry that it has seen (R5).
+    SeenEntryForgotten,
+    /// A restored cluster serves before it has loaded its keys.
+    ServesBeforeKeyLoad,
     /// Under `everysec`, a learner gets entries that no voter has fsynced (R8).
     LearnerAheadOfFsync,
     /// The cluster version is raised although a member is down or supports only older versions (R84).

@@ -23,6 +23,7 @@
 //! | `write` | batching, retries, blocked clients, eviction |
 //! | `raft` | openraft's storage, network and state machine; leader lease; membership; the RPC server |
 //! | `transport` | the cluster bus: framing, handshake, connections, Pub/Sub between nodes |
+//! | [`dropped`] | a copy of the files, made before acknowledged entries are dropped |
 //! | `identity` | node identity, detection of copied data directories, the cluster secret |
 //! | `changesets`, `conflict_archive`, `snapshot` | the changesets and the older conflicts of an active-active region; snapshot files |
 //! | `clock`, `codec`, `timing` | the log's clock, encodings, Raft timeouts |
@@ -57,6 +58,7 @@ mod clock;
 pub(crate) mod codec;
 mod conflict_archive;
 pub(crate) mod disk_space;
+pub mod dropped;
 pub(crate) mod durable;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
-use quorate_replica::recovery::dropped::{copies, lost_write_files};
+use quorate_replica::dropped::{copies, lost_write_files};
 use quorate_replica::{NodeId, RaftView, RegionRequest, RegionResponse, StandbyReport};
 use tokio::task::JoinSet;
 
@@ -238,7 +238,7 @@ impl Cluster {
                     break;
                 }
             }
-            // Such files appear only while a node starts. An active-active region looks for its own.
+            // A running node that creates such files warns of them itself.
             if Instant::now() >= next_listing && (has_files || now.elapsed() < STARTUP_TIME) {
                 next_listing = Instant::now() + FILES_INTERVAL;
                 has_files = self.warn_of_dropped_data();

@@ -61,9 +61,8 @@ pub(crate) enum Cause {
 }
 
 impl Cause {
-    /// The cause and the remedy, for the operator.
-    fn explain(self, id: NodeId) -> String {
-        let cause = match self {
+    pub(crate) fn describe(self) -> String {
+        match self {
             Self::OlderCopy => {
                 "its data directory is an older copy, which lacks a start that the cluster has seen"
                     .to_owned()
@@ -72,7 +71,12 @@ impl Cause {
                 "its log {shard} has another history than the cluster at entry {index}, because a data directory was restored from an \
                  older copy"
             ),
-        };
+        }
+    }
+
+    /// The cause and the remedy, for the operator.
+    fn explain(self, id: NodeId) -> String {
+        let cause = self.describe();
         format!(
             "node {id} has stopped: {cause}. Keep its data directory, which may have the only copy of acknowledged writes. If the cluster \
              serves all its keys, run QUORATE NODE REMOVE {id} and start the node with --join on an empty directory. Otherwise follow the runbook \

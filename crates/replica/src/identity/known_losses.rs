@@ -44,6 +44,10 @@ impl Identity {
         }
     }
 
+    pub(crate) fn warns_of(&self, loss: &str) -> bool {
+        self.known().losses.text.lines().any(|known| known == loss)
+    }
+
     /// Ends the warnings if the operator has deleted the file. Blocks, but only while there are warnings.
     pub(crate) fn forget_deleted_losses(&self) {
         let losses = &mut self.known().losses;

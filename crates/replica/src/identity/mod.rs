@@ -90,7 +90,7 @@ pub(crate) struct IdentityFile {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_distrusted: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    contradiction: Option<Contradiction>,
+    pub(crate) contradiction: Option<Contradiction>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     stopped_members: BTreeMap<NodeId, Cause>,
 }

@@ -75,6 +75,15 @@ pub(crate) fn is_fork_point(own: &[Position], other: &[Position], index: u64) ->
     is_sampled && term_at(own, before).is_some_and(|term| term_at(other, before) == Some(term))
 }
 
+/// Whether `other` has enough positions for a comparison up to the entry `end` of `own`. If not, the lack of a conflict proves nothing.
+pub(crate) fn covers(other: &[Position], own: &[Position], end: u64) -> bool {
+    let Some(term) = term_at(own, end) else { return true };
+    // Both sides of a fork may have used this term, so they must share a checksum in it. A log that starts at `end` has none.
+    let checksummed = Vec::from_iter(own.iter().filter(|it| it.term == term && it.checksum.is_some()));
+    let shares_checksum = checksummed.is_empty() || checksummed.into_iter().any(|it| other.contains(it));
+    term_at(other, end) == Some(term) && shares_checksum
+}
+
 fn at_or_after(positions: &[Position], index: u64) -> Option<&Position> {
     positions.get(positions.partition_point(|position| position.index < index))
 }
@@ -126,6 +135,18 @@ mod tests {
                 assert!(is_fork_point(&own, &other, expected), "{kept} entries, then term {term}");
             }
         }
+    }
+
+    #[test]
+    fn a_summary_covers_a_prefix_only_if_it_reaches_back_to_it() {
+        let log = three_terms();
+        for end in 0..log.len() {
+            let own = summarize(log[..=end].to_vec());
+            assert!(covers(&summarize(log.clone()), &own, end as u64));
+            assert!(!covers(&summarize(log[end + 1..].to_vec()), &own, end as u64));
+        }
+        let without_shared_sample = summarize(log[17..].to_vec());
+        assert!(!covers(&without_shared_sample, &summarize(log[..=22].to_vec()), 22));
     }
 
     #[test]

@@ -665,6 +665,11 @@ impl RpcServer {
         // Since cluster version 7, a byte after the header says that the sender can resume a transfer.
         let (header, can_resume) = decode_first::<SnapshotHeader>(&m)?;
         self.disk_space.wait_for_space().await;
+        if let Some((leader, last)) = leader.as_ref().zip(header.meta.last_log_id)
+            && !self.host_state.status(&self.raft).is_metadata_only
+        {
+            self.history.keep_uncompared(&self.proposer, leader, header.vote, last).await?;
+        }
         let transfer = self.snapshots.begin_transfer(&header.meta, header.bytes);
         if !can_resume.is_empty() {
             writer.push(&[&encode(&transfer.received())]);

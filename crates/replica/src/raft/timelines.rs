@@ -13,6 +13,7 @@ use quorate_log::{Log, ShardId};
 
 use super::consensus::Consensus;
 use super::forced_membership::force;
+use super::history::READ_AGE_MAX;
 use super::regions::{BLANK_ENTRIES_MAX, common_index, region_response, terms_of};
 use super::repair_source::PEERS_FILE;
 use crate::codec::EntryKind;
@@ -24,14 +25,11 @@ use crate::transport::regions::{Announcement, NodeReport, RegionRequest, RegionR
 use crate::transport::{Dialer, JOIN_BYTES_MAX, Keyring, join_rpc};
 use crate::types::{Member, NodeId, Vote, term_of};
 
-/// A node reports a leader for this long after a linearizable read. An idle node makes four of them per second.
-const READ_AGE_MAX: Duration = Duration::from_secs(1);
-
 /// The cluster version of the last batch in a log, which a node without a leader has not applied. The oldest version if there is none.
-pub(crate) fn logged_level(log: &Log) -> u16 {
-    let last = log.state(ShardId(0)).last.map_or(0, |(index, _)| index);
+pub(crate) fn logged_level(log: &Log, shard: ShardId) -> u16 {
+    let last = log.state(shard).last.map_or(0, |(index, _)| index);
     let level_at = |index: u64| {
-        let entry = log.read(ShardId(0), index..index + 1, 1).ok()?.pop()?;
+        let entry = log.read(shard, index..index + 1, 1).ok()?.pop()?;
         let header = parse_header(&entry.payload).ok().filter(|_| entry.kind == EntryKind::Batch as u8)?;
         Some(header.semantics).filter(|level| level::is_known(*level))
     };
@@ -172,7 +170,7 @@ impl Consensus {
             used,
             self.clock.now_ms(),
             self.identity.node_id(),
-            self.level().max(logged_level(&self.log)),
+            self.level().max(logged_level(&self.log, ShardId(0))),
         )
     }
 

@@ -12,8 +12,8 @@ use quorate_env::Env;
 use quorate_log::{Log, Options};
 
 use super::data_directory::shard_count;
-use super::dropped::DroppedData;
 use super::rewind::lost_writes::History;
+use crate::dropped::DroppedData;
 use crate::identity::Identity;
 use crate::identity::contradiction::Contradicted;
 use crate::identity::secret::Secret;

@@ -7,13 +7,11 @@
 //! - [`unsafe_recovery`]: forces a new cluster after a majority of the voters is lost.
 //! - [`rewind`]: moves a fenced node to the timeline of the region that has taken over.
 //! - [`contradicted`]: the start of a node that has another history than its cluster.
-//! - [`dropped`]: keeps a copy of the files before a rewind or a recovery drops entries.
 //! - [`void_file`]: the lost-writes file of an active-active region that is no member any more.
 //! - `data_directory`: access to the logs and snapshots of a stopped node.
 
 pub mod contradicted;
 pub(crate) mod data_directory;
-pub mod dropped;
 pub mod point_in_time;
 pub mod predecessor;
 pub mod repair;

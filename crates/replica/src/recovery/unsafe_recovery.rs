@@ -29,12 +29,12 @@ use quorate_keyspace::{INITIAL_VOTERS_PREFIX, Keyspace, TxnId};
 use quorate_log::{Durability, Log, Options, Recovery, ShardId};
 
 use super::data_directory::{shard_count, snapshot_dir, snapshots_of};
-use super::dropped::DroppedData;
 use super::point_in_time::shards::merge_error;
 use super::point_in_time::{self, RecoveryPoint, RecoveryTarget};
 use super::predecessor::Predecessor;
 use super::rewind::lost_writes::History;
 use crate::codec::{EntryKind, decode_entry, decode_vote, encode_entry, v5};
+use crate::dropped::DroppedData;
 use crate::durable::durable;
 use crate::identity::timeline::fork_term;
 use crate::identity::{Identity, IdentityFile, start_records};
@@ -88,6 +88,8 @@ pub struct Inspection {
     pub snapshot: Option<u64>,
     /// Why the log may lack acknowledged entries.
     pub doubts: LogDoubts,
+    /// Why the node has stopped, if its history contradicts that of its cluster.
+    pub contradiction: Option<String>,
     /// Whether the node was shut down cleanly.
     pub clean: bool,
     /// Whether `appendfsync` was `everysec` in its last run.
@@ -232,6 +234,7 @@ pub fn inspect(env: &Env, dir: &Path) -> io::Result<Inspection> {
         durable,
         snapshot: data.snapshot,
         doubts: LogDoubts::of(&recovery),
+        contradiction: stored.contradiction.as_ref().map(|it| it.cause.describe()),
         clean: recovery.clean,
         everysec: recovery.durability == Durability::EverySecond,
         torn_tail_bytes: recovery.torn_tail_bytes,
@@ -315,7 +318,7 @@ fn next_fork_term(env: &Env, dir: &Path, mut used: u64, id: NodeId) -> io::Resul
     for shard in (0..shard_count(&log)).map(ShardId) {
         used = used.max(ShardData::read(env, dir, &log, shard)?.map_or(0, |data| data.term()));
     }
-    Ok(fork_term(used, wall_ms(), id, logged_level(&log)))
+    Ok(fork_term(used, wall_ms(), id, logged_level(&log, SHARD)))
 }
 
 /// Copies the files if the recovery drops entries, and saves the writes behind the damage of a single log (R196).

@@ -11,9 +11,9 @@ use quorate_env::{Disk, Op};
 use quorate_keyspace::lost_writes::Commands;
 use quorate_keyspace::regions::RegionId;
 
-use super::dropped::{lost_writes_name, next_number};
 use super::rewind::command_file::CommandFile;
 use crate::changesets::Changesets;
+use crate::dropped::{lost_writes_name, next_number};
 
 const MARKER: &str = "void-writes-saved";
 

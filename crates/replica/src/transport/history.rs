@@ -14,7 +14,7 @@ use crate::identity::{Identity, RunId};
 use crate::types::NodeId;
 
 /// Binaries that support this cluster version send and read a [`HistoryReport`].
-const SINCE_LEVEL: u16 = 9;
+pub(crate) const SINCE_LEVEL: u16 = 9;
 /// It covers the handshake with a distant region.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -24,7 +24,7 @@ use anyhow::Context;
 use quorate_backup::recover::{LEFT, REMOVED_NEW};
 use quorate_cluster::{BootstrapMode, Cluster, Removed, StartArgs, Superseded};
 use quorate_env::sleep;
-use quorate_replica::recovery::dropped;
+use quorate_replica::dropped;
 use quorate_replica::{Admin, Outcome, Secret};
 
 use super::flags;

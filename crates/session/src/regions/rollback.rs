@@ -7,6 +7,7 @@
 use std::io;
 
 use quorate_env::clock;
+use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::regions::{RegionId, Regions};
 use quorate_resp::Value;
 
@@ -35,6 +36,9 @@ fn is_settled(regions: &Regions, region: RegionId, receipt: &Receipt) -> bool {
 impl Node {
     /// Records writes that a home has acknowledged to a client.
     pub(super) fn note_receipt(&self, client: &Connection, route: Route, mut receipt: Receipt) {
+        if is_injected(Bug::WaitTrustsChangesetNumber) {
+            return;
+        }
         let mut receipts = client.position.receipts.borrow_mut();
         self.with_regions(|regions| {
             receipts.retain(|other, it| other.group == route.group && !is_settled(regions, other.region, it));

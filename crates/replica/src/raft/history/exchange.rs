@@ -8,10 +8,7 @@ use std::time::Duration;
 use quorate_env::{Instant, clock};
 use tokio::task::JoinSet;
 
-use crate::identity::position::{Position, first_term_conflict};
 use crate::raft::consensus::Consensus;
-use crate::transport::history::exchanges_reports;
-use crate::transport::messages::{Request, Response};
 use crate::types::NodeId;
 
 /// How often a node calls a member after a refused handshake. An older copy may be serving meanwhile.
@@ -20,9 +17,6 @@ const REFUSED_INTERVAL: Duration = Duration::from_millis(100);
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
 /// A member repeats its refusal more often than this, and each shard acts on it sooner.
 const DISTRUST_TIME_MIN: Duration = Duration::from_secs(1);
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
-/// A non-hosting node asks this often for the history of a leader.
-const ATTEMPTS_MAX: usize = 20;
 
 impl Consensus {
     /// Runs on shard 0 until the replica stops.
@@ -59,52 +53,6 @@ impl Consensus {
             self.history.compare_with(&other);
         }
         id
-    }
-
-    /// On a non-hosting node: stores a loss if the leader lacks the last entry that this node has seen committed.
-    ///
-    /// Nothing stops, because this node has no entries to keep, and a power loss under `everysec` has the same effect.
-    pub(crate) async fn check_seen_entry(self, mut leader: Option<NodeId>, index: u64, term: u64) {
-        // A forced recovery has reported its loss itself.
-        if index == 0 || term < self.identity.proposal_floor() {
-            return;
-        }
-        for _ in 0..ATTEMPTS_MAX {
-            if let Some(id) = leader
-                && let Some(is_lost) = self.lacks_entry(id, Position { index, term, checksum: None }).await
-            {
-                if is_lost && term >= self.identity.proposal_floor() {
-                    self.identity.store_loss(&format!(
-                        "shard {} has lost acknowledged writes up to entry {index}: its nodes were restored from older copies, or lost \
-                         power under everysec",
-                        self.shard().0
-                    ));
-                }
-                return;
-            }
-            clock::sleep(ROUND_INTERVAL).await;
-            leader = self.view().leader;
-        }
-    }
-
-    /// Whether a leader lacks a committed entry. `None` if it does not respond.
-    async fn lacks_entry(&self, leader: NodeId, seen: Position) -> Option<bool> {
-        let limit = self.request_timeout(leader, REQUEST_TIMEOUT);
-        let Response::ReadIndex(read) = self.call(leader, Request::ReadIndex, limit).await.ok()? else {
-            return None;
-        };
-        let is_behind = read.index < seen.index;
-        if is_behind || !exchanges_reports(&self.identity, self.identity.max_level_of(leader)) {
-            return Some(is_behind);
-        }
-
-        // The leader does not act on an empty report.
-        match self.call(leader, Request::History(Box::default()), limit).await.ok()? {
-            Response::History(other) if other.positions.last()?.index >= seen.index => {
-                Some(first_term_conflict(&[seen], &other.positions).is_some())
-            }
-            _ => None,
-        }
     }
 
     /// Stores that the log is trusted again, once all shards have caught up and no member refuses this node.

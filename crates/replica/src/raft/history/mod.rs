@@ -14,10 +14,14 @@
 //! - `summary`: the positions that identify the history of a log.
 //! - `precedence`: which node stops.
 //! - `exchange`: the reports outside of Raft's messages.
+//! - `seen_entry`: the check of a non-hosting node.
+//! - `uncompared`: keeps a history that the summary of the other node does not cover.
 
 mod exchange;
 mod precedence;
+pub(crate) mod seen_entry;
 pub(crate) mod summary;
+pub(crate) mod uncompared;
 
 use std::io;
 use std::sync::{Arc, Mutex};
@@ -41,7 +45,7 @@ use precedence::{older_copy_yields_to, yields_to};
 use summary::LogSummary;
 
 /// A node counts as serving for this long after a linearizable read. An idle node makes four of them per second.
-const READ_AGE_MAX: Duration = Duration::from_secs(1);
+pub(super) const READ_AGE_MAX: Duration = Duration::from_secs(1);
 /// A run that lacks acknowledged entries is reported for this long after its last handshake.
 const SHORT_RUN_AGE_MAX: Duration = Duration::from_millis(500);
 
@@ -53,6 +57,8 @@ pub(crate) struct History {
     events: mpsc::UnboundedSender<Event>,
     /// The fields that follow from the membership.
     membership: Mutex<QuorumState>,
+    /// The warning whose deletion permits a snapshot; see [`uncompared`].
+    refusal: Mutex<Option<String>>,
 }
 
 impl History {
@@ -62,7 +68,7 @@ impl History {
         freshness: Arc<ReadFreshness>,
         events: mpsc::UnboundedSender<Event>,
     ) -> Self {
-        Self { summary, identity, freshness, events, membership: Mutex::default() }
+        Self { summary, identity, freshness, events, membership: Mutex::default(), refusal: Mutex::default() }
     }
 
     pub(super) fn set_membership(&self, membership_index: u64, voters: usize) {
@@ -135,7 +141,9 @@ impl History {
     pub(super) fn check_leader(&self, leader: &HistoryReport) -> io::Result<()> {
         self.stop_if_older_copy(leader);
         let term = leader.positions.last().map_or(0, |position| position.term);
-        self.check_leader_positions(term, Some(leader), Vec::new())
+        self.check_leader_positions(term, Some(leader), Vec::new())?;
+        self.summary.complete_from(&leader.positions);
+        Ok(())
     }
 
     /// Checks the entries of a request that this node has already, which Raft would skip or overwrite. `leader` is `None` for an older binary.

@@ -12,7 +12,7 @@ use quorate_log::{IndexTerm, Log, ShardId};
 use crate::codec::{decode, encode};
 use crate::durable::write_atomically;
 use crate::identity::position::{
-    Position, SAMPLED_OFFSETS, first_collision, first_term_conflict, sorted, summarize,
+    Position, SAMPLED_OFFSETS, covers, first_collision, first_term_conflict, sorted, summarize,
 };
 
 /// The file has a CRC-32C, the cluster ID and the positions.
@@ -24,7 +24,7 @@ pub(crate) struct LogSummary {
     pub(super) shard: ShardId,
     disk: Arc<dyn Disk>,
     /// The snapshot directory.
-    dir: PathBuf,
+    pub(super) dir: PathBuf,
     cluster: u64,
     compacted: Mutex<Compacted>,
 }
@@ -87,17 +87,48 @@ impl LogSummary {
         if is_injected(Bug::LeaderHistoryUnchecked) {
             return None;
         }
-        // Read first: the entries up to this index no longer change.
-        let committed = self.log.committed(self.shard);
-        let mut own = self.up_to(u64::MAX);
-        let compared = other.iter().map(|position| position.index).chain([committed]);
-        own.extend(compared.filter_map(|index| self.position(index)));
-        let mut own = sorted(own);
+        let (committed, mut own) = self.to_compare_with(other);
         let collision = first_collision(&own, other);
 
         own.retain(|position| position.index <= committed && position.term >= forced_term);
         let other = &other[other.partition_point(|position| position.term < forced_term)..];
         collision.into_iter().chain(first_term_conflict(&own, other)).min()
+    }
+
+    /// The commit index, unless `other` [covers] it.
+    pub(super) fn commit_not_covered_by(&self, other: &[Position]) -> Option<u64> {
+        let (committed, own) = self.to_compare_with(other);
+        (committed > 0 && !covers(other, &own, committed)).then_some(committed)
+    }
+
+    /// Takes the positions of compacted entries from a log with the same history. An upgrade, a repair or a lost file leaves gaps in them.
+    pub(super) fn complete_from(&self, other: &[Position]) {
+        if [Bug::LostSummaryStaysLost, Bug::CompactionForgetsHistory].into_iter().any(is_injected) {
+            return;
+        }
+        let Some((purged, _)) = self.log.state(self.shard).purged else { return };
+        if self.commit_not_covered_by(other).is_some() || self.first_conflict(other, 0).is_some() {
+            return;
+        }
+
+        let mut compacted = self.compacted();
+        // Log compaction may have just added positions beyond `purged`.
+        let taken = other.iter().filter(|position| position.index <= purged);
+        let positions = summarize(compacted.positions.iter().chain(taken).copied().collect());
+        if positions != compacted.positions {
+            self.store(&positions);
+            compacted.positions = positions;
+        }
+    }
+
+    /// The commit index, and the summary with the positions at that index and at those of `other`.
+    fn to_compare_with(&self, other: &[Position]) -> (u64, Vec<Position>) {
+        // Read first: the entries up to this index no longer change.
+        let committed = self.log.committed(self.shard);
+        let mut own = self.up_to(u64::MAX);
+        let compared = other.iter().map(|position| position.index).chain([committed]);
+        own.extend(compared.filter_map(|index| self.position(index)));
+        (committed, sorted(own))
     }
 
     /// The last index up to `end` that has the term of `first`.
@@ -173,10 +204,7 @@ fn read(disk: &dyn Disk, path: &Path) -> Option<(u64, Vec<Position>)> {
     let intact =
         file.split_first_chunk().filter(|(sum, contents)| **sum == crc32c::crc32c(contents).to_le_bytes());
     if intact.is_none() {
-        tracing::warn!(
-            "{} is damaged: this node can compare only the entries in its log with other nodes",
-            path.display()
-        );
+        tracing::warn!("{} is damaged: this node takes its contents from the next leader", path.display());
     }
     decode(intact?.1).ok()
 }

@@ -10,17 +10,27 @@ use crate::codec::decode;
 use crate::identity::contradiction::{Cause, Contradiction};
 use crate::identity::position::{Position, first_term_conflict};
 use crate::raft::history::summary::LogSummary;
+use crate::raft::history::uncompared::Uncompared;
 use crate::recovery::data_directory::snapshot_dir;
 use crate::transport::Dialer;
-use crate::transport::repair::{Download, RepairRequest};
+use crate::transport::repair::RepairRequest;
+
+/// The result of a check that has found no contradiction.
+#[derive(Default)]
+pub(super) struct Checked {
+    /// The peers that have not responded, on which the repair must not rely.
+    pub(super) silent: Vec<String>,
+    /// Set if some peer could not confirm this node's history.
+    pub(super) uncompared: Option<Uncompared>,
+}
 
 impl Client {
-    /// Checks each shard of a damaged log.
-    pub(super) async fn check_all_histories(&self, log: &Log) -> io::Result<()> {
+    /// [Checks](Self::check_history) each shard of a damaged log. Returns the silent peers.
+    pub(super) async fn check_all_histories(&self, log: &Log) -> io::Result<Vec<String>> {
         let marks = stored_commits(&*self.dialer.env.disk, &self.dialer.identity.dir().join("log"))?;
         try_join_all(marks.into_iter().map(|(shard, mark)| self.check_history(log, shard, Some(mark))))
             .await
-            .map(drop)
+            .map(|all| all.into_iter().flat_map(|checked| checked.silent).collect())
     }
 
     /// Stores a contradiction, and fails, if a peer has replaced a committed entry of this log.
@@ -31,7 +41,7 @@ impl Client {
         log: &Log,
         shard: ShardId,
         behind_damage: Option<IndexTerm>,
-    ) -> io::Result<()> {
+    ) -> io::Result<Checked> {
         let Dialer { env, identity, .. } = &self.dialer;
         let dir = snapshot_dir(identity.dir(), shard);
         let own = LogSummary::open(log.clone(), shard, env.disk.clone(), dir, identity.cluster());
@@ -42,16 +52,30 @@ impl Client {
             checksum: None,
         });
 
-        let compare = async |download: Download| {
-            let mut other: Vec<Position> = decode(&download.into_bytes().await?)?;
+        let mut checked = Checked::default();
+        for peer in &self.addrs {
+            let Ok(mut other) = self.summary_of(peer, shard).await else {
+                checked.silent.push(peer.clone());
+                continue;
+            };
+            checked.uncompared = checked.uncompared.or(Uncompared::find(&own, identity, 0, &other));
+
             let in_log = own.first_conflict(&other, forced_term);
             other.retain(|position| position.term >= forced_term);
-            Ok(in_log.or(first_term_conflict(mark.as_slice(), &other)))
-        };
-        let request = RepairRequest::History { shard: shard.0 };
-        let Some((index, peer)) = self.first(request, compare).await else { return Ok(()) };
+            if let Some(index) = in_log.or(first_term_conflict(mark.as_slice(), &other)) {
+                let cause = Cause::OtherHistory { shard: shard.0, index };
+                let addresses = vec![peer.clone()];
+                return Err(identity.store_contradiction(Contradiction { cause, common: None, addresses }));
+            }
+        }
+        Ok(checked)
+    }
 
-        let cause = Cause::OtherHistory { shard: shard.0, index };
-        Err(identity.store_contradiction(Contradiction { cause, common: None, addresses: vec![peer] }))
+    /// It is empty if the peer runs an earlier release, or is being repaired too.
+    async fn summary_of(&self, peer: &str, shard: ShardId) -> io::Result<Vec<Position>> {
+        match self.dialer.request_repair(peer, RepairRequest::History { shard: shard.0 }).await? {
+            Some(download) => decode(&download.into_bytes().await?),
+            None => Ok(Vec::new()),
+        }
     }
 }

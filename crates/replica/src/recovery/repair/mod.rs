@@ -91,8 +91,11 @@ impl Repair {
             // Without its vote the node must ask all voters for their terms, and a shortened log may not name them all.
             let may_discard = !recovery.vote_lost;
             let attempt = async |peers: &peers::Client| match fetch_entry(peers, entry.as_ref()).await {
-                None if may_discard && others_have_everything(peers).await => {
-                    Some(peers.check_all_histories(&log).await.map(|()| None))
+                None if may_discard && others_have_everything(peers, &[]).await => {
+                    match peers.check_all_histories(&log).await {
+                        Ok(silent) => others_have_everything(peers, &silent).await.then_some(Ok(None)),
+                        Err(contradiction) => Some(Err(contradiction)),
+                    }
                 }
                 fetched => fetched.map(|patch| Ok(Some(patch))),
             };
@@ -128,7 +131,7 @@ impl Repair {
 }
 
 /// Whether each shard has a node with all its committed entries (R141). All shards share the log, so a cut affects all of them.
-async fn others_have_everything(peers: &peers::Client) -> bool {
+async fn others_have_everything(peers: &peers::Client, excluded: &[String]) -> bool {
     let is_covered = RefCell::new(Vec::new());
     let receive = async |mut download: crate::transport::repair::Download| {
         let answer = download.next().await?.unwrap_or_default();
@@ -139,7 +142,7 @@ async fn others_have_everything(peers: &peers::Client) -> bool {
         let shards = if is_injected(Bug::DiscardAsksOnlyLogZero) { 1 } else { shards };
         Ok((!is_covered.is_empty() && !is_covered[..shards].contains(&false)).then_some(()))
     };
-    peers.first(RepairRequest::MayDiscard, receive).await.is_some()
+    peers.first_except(excluded, RepairRequest::MayDiscard, receive).await.is_some()
 }
 
 /// The patch for a damaged entry, and the address of the peer that had it.

@@ -43,7 +43,7 @@ pub(super) struct RepairPeers {
 /// Sends repair requests to all known peers.
 pub(super) struct Client {
     pub(super) dialer: Dialer,
-    addrs: BTreeSet<String>,
+    pub(super) addrs: BTreeSet<String>,
 }
 
 impl Client {
@@ -54,6 +54,11 @@ impl Client {
         receive: impl AsyncFn(Download) -> io::Result<Option<T>>,
     ) -> Option<(T, String)> {
         self.first_except(&[], request, receive).await
+    }
+
+    /// A client for one of the peers.
+    pub(super) fn only(&self, addr: &str) -> Self {
+        Self { dialer: self.dialer.clone(), addrs: [addr.to_owned()].into() }
     }
 
     /// Like [`Self::first`], but skips some addresses.
@@ -101,10 +106,9 @@ impl RepairPeers {
         recorded.lines().map(str::to_owned).chain(self.join.iter().filter(|_| !is_alone).cloned()).collect()
     }
 
-    /// A client for one peer, or for all.
-    pub(super) fn client(&self, only: Option<&str>) -> Client {
+    fn client(&self) -> Client {
         let keyring = Keyring::open(&self.env, &self.identity, self.secret.clone());
-        let addrs = only.map_or_else(|| self.addrs(), |addr| [addr.to_owned()].into());
+        let addrs = self.addrs();
         Client { dialer: Dialer { env: self.env.clone(), identity: self.identity.clone(), keyring }, addrs }
     }
 
@@ -114,7 +118,7 @@ impl RepairPeers {
         damage: &impl Display,
         attempt: impl AsyncFn(&Client) -> Option<T>,
     ) -> io::Result<Option<T>> {
-        let client = self.client(None);
+        let client = self.client();
         if client.addrs.is_empty() {
             return Ok(None);
         }

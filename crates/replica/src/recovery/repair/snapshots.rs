@@ -10,6 +10,7 @@ use quorate_log::{IndexTerm, Log, ShardId};
 
 use super::peers::Client;
 use super::{Repair, quarantine};
+use crate::advice::REPLACE_NODE_ADVICE;
 use crate::durable::durable;
 use crate::recovery::data_directory::{snapshot_dir, snapshot_files, snapshots_of};
 use crate::snapshot::divergence_mark::DivergenceMark;
@@ -120,9 +121,30 @@ impl Repair {
         let index = if is_injected(Bug::RepairTakesOldSnapshot) { 0 } else { needed };
         let request = RepairRequest::Snapshot { shard: shard.0, index, is_for_witness };
         let receive = async |download| receive(&store, download, index, is_for_witness).await;
-        let attempt = async |peers: &Client| peers.first_except(&excluded, request, &receive).await;
-        let Some(((meta, file), peer)) = self.peers.wait_for(&why, attempt).await? else { return Ok(()) };
-        self.peers.client(Some(&peer)).check_history(log, shard, None).await?;
+        let attempt = async |peers: &Client| {
+            let ((meta, file), peer) = peers.first_except(&excluded, request, &receive).await?;
+            match peers.only(&peer).check_history(log, shard, None).await {
+                Ok(checked) if checked.silent.is_empty() => Some(Ok((meta, file, peer, checked.uncompared))),
+                unconfirmed => {
+                    store.remove(&file.path);
+                    unconfirmed.err().map(Err)
+                }
+            }
+        };
+        let Some((meta, file, peer, uncompared)) = self.peers.wait_for(&why, attempt).await?.transpose()?
+        else {
+            return Ok(());
+        };
+
+        let keeps_log =
+            meta.last_log_id.is_some_and(|last| log.term_of(shard, last.index) == Some(term_of(&last)));
+        if let Some(uncompared) = uncompared.filter(|_| !keeps_log)
+            && !uncompared.keep_copy(&env, &self.identity, u64::MAX).await?
+        {
+            store.remove(&file.path);
+            return Err(io::Error::other(format!("{}. {REPLACE_NODE_ADVICE}", uncompared.refusal())));
+        }
+
         // In this order, a crash leaves the log demanding a snapshot that is at least as recent.
         if let Some(last) = meta.last_log_id {
             align_log(log, shard, (last.index, term_of(&last))).await?;

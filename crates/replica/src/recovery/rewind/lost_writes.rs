@@ -14,8 +14,8 @@ use quorate_log::{Entry, IndexTerm, Log, Recovery, SalvagedEntry, salvage};
 
 use super::command_file::CommandFile;
 use crate::codec::EntryKind;
+use crate::dropped::DroppedData;
 use crate::recovery::data_directory::snapshot_files;
-use crate::recovery::dropped::DroppedData;
 use crate::recovery::unsafe_recovery::SHARD;
 use crate::snapshot::load::load;
 use crate::snapshot::{Reader, SnapshotFile};

@@ -1,6 +1,6 @@
 //! Rewinds the data directory of a fenced node to the last entry that it shares with a later timeline (R160).
 //!
-//! The writes after that entry are lost. They are saved first, as commands for `quorate replay` and as a [copy](super::dropped) of the
+//! The writes after that entry are lost. They are saved first, as commands for `quorate replay` and as a [copy](crate::dropped) of the
 //! files (R196). Every step can be repeated after a crash.
 //!
 //! `lost_writes` finds the effects of the lost entries, and `command_file` writes them.
@@ -17,9 +17,9 @@ use quorate_env::Env;
 use quorate_log::{Log, Options, Recovery};
 
 use super::data_directory::{shard_count, snapshots_of};
-use super::dropped::DroppedData;
 use super::point_in_time::{RecoveryPoint, check_rollback, roll_back};
 use super::unsafe_recovery::{SEGMENT_BYTES, SHARD, close_trusted};
+use crate::dropped::DroppedData;
 use crate::identity::Identity;
 use crate::identity::secret::Secret;
 use crate::identity::timeline::Timeline;

@@ -9,6 +9,7 @@ use quorate_env::{Instant, clock, timeout};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch::parse_header;
 use quorate_keyspace::{CommandError, GatewayCursor, Keyspace, KeyspaceEvent, Position};
+use quorate_log::IndexTerm;
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 use tokio::task::spawn_local;
@@ -17,6 +18,7 @@ use super::messages::{ToHost, ToNonHost};
 use super::recorded_replies::Recording;
 use crate::codec::{decode, decode_first, encode};
 use crate::raft::consensus::RaftView;
+use crate::raft::history::seen_entry::SeenEntries;
 use crate::replica::event_loop::SWEEP_INTERVAL;
 use crate::replica::{Inner, Milestone, Replica, apply};
 use crate::transport::Pipe;
@@ -34,21 +36,33 @@ const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(1), Duration:
 impl Replica {
     /// Keeps a subscription open for as long as this node does not host the shard.
     pub(super) async fn run_subscription(self) {
+        let seen = SeenEntries::open(self.consensus().clone());
+        tokio::select! {
+            biased;
+            () = self.subscribe_to_leaders(&seen) => {}
+            never = seen.run() => match never {},
+        }
+    }
+
+    fn last_seen(&self) -> IndexTerm {
+        self.with_keyspace(|keyspace| (keyspace.index(), keyspace.term()))
+    }
+
+    async fn subscribe_to_leaders(&self, seen: &SeenEntries) {
         let consensus = self.consensus();
         let mut checked = None;
         loop {
             if let Some(leader) = consensus.find_leader().await {
                 // A leader refuses subscriptions while it catches up, so the same check comes due many times.
-                let (index, term) = self.with_keyspace(|seen| (seen.index(), seen.term()));
-                let check = (leader, consensus.identity.known_runs(leader), index, term);
+                let check = (leader, consensus.identity.known_runs(leader), self.last_seen());
                 if checked.replace(check.clone()) != Some(check) {
-                    spawn_local(consensus.clone().check_seen_entry(Some(leader), index, term));
+                    seen.check_with(leader, self.last_seen());
                 }
 
                 let heard = Cell::new(Instant::now());
                 tokio::select! {
                     biased;
-                    ended = self.receive_from_leader(leader, &heard) => tracing::debug!(leader, ?ended, "the subscription to the leader ended"),
+                    ended = self.receive_from_leader(leader, &heard, seen) => tracing::debug!(leader, ?ended, "the subscription to the leader ended"),
                     () = self.until_replaced(leader, &heard) => {}
                 }
                 let mut inner = self.shared.inner.borrow_mut();
@@ -75,7 +89,12 @@ impl Replica {
         }
     }
 
-    async fn receive_from_leader(&self, leader: NodeId, heard: &Cell<Instant>) -> io::Result<()> {
+    async fn receive_from_leader(
+        &self,
+        leader: NodeId,
+        heard: &Cell<Instant>,
+        seen: &SeenEntries,
+    ) -> io::Result<()> {
         let Pipe { tx, mut rx } = self.consensus().connect_as_non_hosting(leader);
         let _has_room = tx.try_send(encode(&ToHost::Subscribe(self.with_keyspace(Keyspace::index))));
         if let Some(non_hosting) = &mut self.shared.inner.borrow_mut().non_hosting {
@@ -102,6 +121,7 @@ impl Replica {
             if self.on_executor(hear).await? {
                 heard.set(Instant::now());
             }
+            seen.advance(self.last_seen());
         }
         Ok(())
     }

@@ -191,20 +191,33 @@ fn a_node_keeps_the_writes_that_a_reverted_majority_lacks() {
     prove(|| scenario(0, 2), &[]);
 }
 
+/// Like [`abandon_last_node`] with three nodes, after which the other two compact their logs beyond the fork.
+fn compacted_fork() -> (Operator, WriteId, WriteId) {
+    let mut it = cluster(3, 0, &[("log-keep-size", "0"), ("follower-log-max", "1mb")]);
+    let (abandoned, common) = abandon_last_node(&mut it, 0);
+    it.run_for(8 * SECOND);
+    for _ in 0..2 {
+        let end = it.view(0).expect("it runs").last;
+        it.call(0, &format!("SET large {}", "x".repeat(2 << 20)));
+        it.events.clear();
+        (0..2).for_each(|n| _ = it.call(n, "SAVE"));
+        it.run_until(5 * SECOND, |it| (0..2).all(|n| it.view(n).is_some_and(|view| view.purged > end)));
+    }
+    it.run_for(SECOND);
+    (it, abandoned, common)
+}
+
+const SUMMARY: &str = "data/snapshots/.history";
+
+fn lose_summary(it: &mut Operator, n: usize) {
+    it.stop(n);
+    it.disk(n).apply(&[Op::Remove { path: SUMMARY.into() }]).expect("the node is down");
+}
+
 #[test]
 fn a_snapshot_does_not_replace_another_history() {
     let scenario = || {
-        let mut it = cluster(3, 0, &[("log-keep-size", "0"), ("follower-log-max", "1mb")]);
-        let (abandoned, common) = abandon_last_node(&mut it, 0);
-        it.run_for(8 * SECOND);
-        for _ in 0..2 {
-            let end = it.view(0).expect("it runs").last;
-            it.call(0, &format!("SET large {}", "x".repeat(2 << 20)));
-            it.events.clear();
-            (0..2).for_each(|n| _ = it.call(n, "SAVE"));
-            it.run_until(5 * SECOND, |it| (0..2).all(|n| it.view(n).is_some_and(|view| view.purged > end)));
-        }
-        it.run_for(SECOND);
+        let (mut it, abandoned, common) = compacted_fork();
         it.restart(&[0, 1]);
         it.next_write(0);
         it.start(2);
@@ -212,6 +225,44 @@ fn a_snapshot_does_not_replace_another_history() {
         it.assert_lists(2, abandoned, common);
     };
     prove(scenario, &[Bug::CompactionForgetsHistory]);
+}
+
+#[test]
+fn a_follower_takes_a_lost_summary_from_its_leader() {
+    let scenario = || {
+        let (mut it, ..) = compacted_fork();
+        for _ in 0..2 {
+            let follower = 1 - it.leader_first()[0];
+            lose_summary(&mut it, follower);
+            it.start(follower);
+            it.next_write(follower);
+            it.call(1 - follower, "QUORATE FAILOVER");
+            assert!(it.run_until(5 * SECOND, |it| it.view(follower).is_some_and(|view| view.is_leader)));
+        }
+        it.start(2);
+        it.assert_stops(2, 0);
+    };
+    prove(scenario, &[Bug::LostSummaryStaysLost]);
+}
+
+#[test]
+fn a_node_keeps_a_copy_of_a_history_that_the_leader_cannot_compare() {
+    let scenario = || {
+        let (mut it, abandoned, _) = compacted_fork();
+        (0..2).for_each(|n| lose_summary(&mut it, n));
+        it.restart(&[0, 1]);
+        it.next_write(0);
+        it.start(2);
+        it.next_write(2);
+
+        let warnings = it.hosts[2].sim.with_cluster(&it.world, |cluster| cluster.warnings().join("; "));
+        assert!(warnings.as_ref().is_some_and(|text| text.contains("dropped-1 has")), "{warnings:?}");
+        it.stop(2);
+        let log = it.disk(2).list("data/log").into_iter().map(|name| Path::new("data/log").join(name));
+        it.disk(2).apply(&Vec::from_iter(log.map(|path| Op::Remove { path }))).expect("the node is down");
+        assert!(it.read_disk(2).contains(&abandoned));
+    };
+    prove(scenario, &[Bug::UncomparedLogIsReplaced]);
 }
 
 #[test]

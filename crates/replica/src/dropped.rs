@@ -54,11 +54,11 @@ pub fn is_reserved(name: &str, files: &[String]) -> bool {
     name.starts_with(DIR_PREFIX) && files == [ORIGIN]
 }
 
-pub(super) fn lost_writes_name(number: u64, is_complete: bool) -> String {
+pub(crate) fn lost_writes_name(number: u64, is_complete: bool) -> String {
     format!("{FILE_PREFIX}{number}{}.resp", if is_complete { "" } else { "-incomplete" })
 }
 
-pub(super) fn next_number(names: &[String]) -> u64 {
+pub(crate) fn next_number(names: &[String]) -> u64 {
     let number = |name: &String| {
         let rest = name.strip_prefix(DIR_PREFIX).or(name.strip_prefix(FILE_PREFIX))?;
         rest.split(['-', '.']).next()?.parse::<u64>().ok()?.checked_add(1)
@@ -66,8 +66,15 @@ pub(super) fn next_number(names: &[String]) -> u64 {
     names.iter().filter_map(number).max().unwrap_or(1)
 }
 
+/// Half of the free space.
+pub(crate) async fn room_for_copy(env: &Env, dir: &Path) -> u64 {
+    let (tx, space) = oneshot::channel();
+    env.disk.space(dir, Box::new(|space| _ = tx.send(space)));
+    space.await.ok().flatten().map_or(u64::MAX, |space| space.free / 2)
+}
+
 /// The copy of one operation. It may not exist yet. All methods block.
-pub(super) struct DroppedData<'a> {
+pub(crate) struct DroppedData<'a> {
     env: &'a Env,
     dir: &'a Path,
     number: u64,
@@ -87,7 +94,7 @@ impl<'a> DroppedData<'a> {
     }
 
     /// The copy that an earlier attempt of this operation has begun, or a new one with at least this number.
-    pub(super) fn of(env: &'a Env, dir: &'a Path, origin: String, number: u64) -> io::Result<Self> {
+    pub(crate) fn of(env: &'a Env, dir: &'a Path, origin: String, number: u64) -> io::Result<Self> {
         let mut names = env.disk.list(dir)?;
         // A crash may have left a directory before it got its origin.
         let is_unused = |name: &String| {
@@ -100,22 +107,22 @@ impl<'a> DroppedData<'a> {
     }
 
     /// The copy whose [`Self::move_files`] was not followed by [`Self::end_move`].
-    pub(super) fn being_moved(env: &'a Env, dir: &'a Path) -> io::Result<Option<Self>> {
+    pub(crate) fn being_moved(env: &'a Env, dir: &'a Path) -> io::Result<Option<Self>> {
         Ok(Self::all(env, dir)?
             .into_iter()
             .find(|copy| matches!(env.disk.len(&copy.path().join(MOVING)), Ok(Some(_)))))
     }
 
-    pub(super) fn path(&self) -> PathBuf {
+    pub(crate) fn path(&self) -> PathBuf {
         self.dir.join(format!("{DIR_PREFIX}{}", self.number))
     }
 
-    pub(super) fn lost_writes_path(&self, is_complete: bool) -> PathBuf {
+    pub(crate) fn lost_writes_path(&self, is_complete: bool) -> PathBuf {
         self.dir.join(lost_writes_name(self.number, is_complete))
     }
 
     /// Whether an earlier attempt has written the lost-writes file.
-    pub(super) fn has_lost_writes(&self) -> io::Result<bool> {
+    pub(crate) fn has_lost_writes(&self) -> io::Result<bool> {
         let len = |is_complete| self.env.disk.len(&self.lost_writes_path(is_complete));
         Ok(len(true)?.or(len(false)?).is_some())
     }
@@ -125,13 +132,31 @@ impl<'a> DroppedData<'a> {
     }
 
     /// Creates the directory, which reserves its number.
-    pub(super) fn create(&self) -> io::Result<()> {
+    pub(crate) fn create(&self) -> io::Result<()> {
         self.env.disk.create_dir(&self.path())?;
         self.write(self.path().join(ORIGIN), self.origin.clone())
     }
 
     /// Copies the files. Returns false if they would take more than half of the free space.
-    pub(super) async fn copy_files(&self) -> io::Result<bool> {
+    pub(crate) async fn copy_files(&self) -> io::Result<bool> {
+        self.remove_unfinished()?;
+        self.copy_up_to(room_for_copy(self.env, self.dir).await)
+    }
+
+    fn remove_unfinished(&self) -> io::Result<()> {
+        if self.is_complete()? {
+            return Ok(());
+        }
+        for (dir, _) in self.files()? {
+            let dir = self.path().join(dir);
+            let names = self.env.disk.list(&dir)?.into_iter();
+            self.env.disk.run(names.map(|name| Op::Remove { path: dir.join(name) }).collect())?;
+        }
+        Ok(())
+    }
+
+    /// Copies the files, unless they exceed a size. It does not yield, so that Raft cannot change them meanwhile.
+    pub(crate) fn copy_up_to(&self, bytes_max: u64) -> io::Result<bool> {
         let (disk, to) = (&self.env.disk, self.path());
         if is_injected(Bug::RewindKeepsNoCopy) {
             return Ok(true);
@@ -139,22 +164,20 @@ impl<'a> DroppedData<'a> {
         if self.is_complete()? {
             return disk.run(vec![Op::SyncDir { path: to }]).map(|()| true);
         }
-        let (mut dirs, mut bytes) = (self.files()?, 0);
-        for (dir, names) in &mut dirs {
-            names.retain(|name| is_data(name));
-            for name in names {
+        let mut bytes = 0;
+        for (dir, names) in self.files()? {
+            for name in names.iter().filter(|name| is_data(name)) {
                 bytes += disk.len(&self.dir.join(&dir).join(name))?.unwrap_or(0);
             }
-            let unfinished = disk.list(&to.join(&dir))?.into_iter();
-            disk.run(unfinished.map(|name| Op::Remove { path: to.join(&dir).join(name) }).collect())?;
         }
-        let (tx, space) = oneshot::channel();
-        disk.space(self.dir, Box::new(|space| _ = tx.send(space)));
-        if space.await.ok().flatten().is_some_and(|space| space.free / 2 < bytes) {
+        if bytes > bytes_max {
             return Ok(false);
         }
+
+        self.remove_unfinished()?;
         self.create()?;
-        for (dir, names) in dirs {
+        for (dir, mut names) in self.files()? {
+            names.retain(|name| is_data(name));
             let (from, to) = (self.dir.join(&dir), to.join(&dir));
             disk.create_dir(&to)?;
             names.iter().try_for_each(|name| self.copy_file(&from.join(name), to.join(name).into()))?;
@@ -164,7 +187,7 @@ impl<'a> DroppedData<'a> {
     }
 
     /// Moves the files here, which needs no space. If the copy is already complete, they are deleted.
-    pub(super) fn move_files(&self) -> io::Result<()> {
+    pub(crate) fn move_files(&self) -> io::Result<()> {
         let (disk, is_needed) =
             (&self.env.disk, !self.is_complete()? && !is_injected(Bug::RewindKeepsNoCopy));
         self.create()?;
@@ -184,7 +207,7 @@ impl<'a> DroppedData<'a> {
     }
 
     /// Records that the node has a log of its own again.
-    pub(super) fn end_move(&self) -> io::Result<()> {
+    pub(crate) fn end_move(&self) -> io::Result<()> {
         self.env
             .disk
             .run(vec![Op::Remove { path: self.path().join(MOVING) }, Op::SyncDir { path: self.path() }])

@@ -1,0 +1,112 @@
+//! A snapshot must not erase committed entries that the summary of its sender does not cover (R5).
+//!
+//! Nothing suggests a rollback then, and the cluster may need this node for a majority. So the node keeps a copy of its files, warns, and
+//! continues. If it cannot make the copy, it refuses the snapshot.
+
+use std::io;
+use std::sync::atomic::Ordering;
+
+use quorate_env::Env;
+use quorate_inject::{Bug, is_injected};
+
+use super::History;
+use super::summary::LogSummary;
+use crate::dropped::{DroppedData, room_for_copy};
+use crate::identity::Identity;
+use crate::identity::position::Position;
+use crate::raft::consensus::Proposer;
+use crate::raft::timelines::logged_level;
+use crate::transport::history::{HistoryReport, SINCE_LEVEL};
+use crate::types::{LogId, Vote};
+
+/// A copy blocks the whole node. Each log may need one, so the logs of a running node share this limit.
+const BLOCKING_COPY_BYTES_MAX: u64 = 1 << 30;
+
+/// Describes the committed entries that another node could not confirm.
+pub(crate) struct Uncompared(String);
+
+impl Uncompared {
+    /// `None` if the summary `other` covers this node's entries, or if they need not be kept.
+    pub(crate) fn find(
+        own: &LogSummary,
+        identity: &Identity,
+        applied_level: u16,
+        other: &[Position],
+    ) -> Option<Self> {
+        let index = own.commit_not_covered_by(other)?;
+        // Earlier releases keep no summary, so a short one is normal for their entries.
+        let is_before_summaries = applied_level.max(logged_level(&own.log, own.shard)) < SINCE_LEVEL;
+        // A forced recovery has reported its loss itself, and the log of a witness is useless without a snapshot.
+        let is_forced = own.log.term_of(own.shard, index) < Some(identity.proposal_floor());
+        if is_before_summaries
+            || is_forced
+            || identity.is_witness()
+            || is_injected(Bug::UncomparedLogIsReplaced)
+        {
+            return None;
+        }
+        Some(Self(format!(
+            "another node could not confirm the history of log {} up to entry {index}",
+            own.shard.0
+        )))
+    }
+
+    /// Copies the node's files, and warns. Returns false if they are too large. Blocks.
+    pub(crate) async fn keep_copy(&self, env: &Env, identity: &Identity, bytes_max: u64) -> io::Result<bool> {
+        let room = room_for_copy(env, identity.dir()).await;
+        // Nothing below yields, so no other shard can choose the same directory.
+        let copy = DroppedData::of(env, identity.dir(), self.0.clone(), 1)?;
+        let is_kept = copy.copy_up_to(room.min(bytes_max))?;
+        if is_kept {
+            identity.store_loss(&format!(
+                "{}, so {} has a copy of it. Nothing is lost unless a volume was restored",
+                self.0,
+                copy.path().display()
+            ));
+        }
+        Ok(is_kept)
+    }
+
+    /// The message of a node that has made no copy.
+    pub(crate) fn refusal(&self) -> String {
+        format!(
+            "{}, and it is too large to copy, so this node refuses a snapshot that would replace it",
+            self.0
+        )
+    }
+}
+
+impl History {
+    /// Fails unless a snapshot up to `last` may replace this node's data.
+    pub(in crate::raft) async fn keep_uncompared(
+        &self,
+        proposer: &Proposer,
+        leader: &HistoryReport,
+        vote: Vote,
+        last: LogId,
+    ) -> io::Result<()> {
+        let is_ignored_by_raft = self.highest_term() > vote.leader_id.term || self.committed() >= last.index;
+        let level = proposer.level.load(Ordering::Relaxed);
+        let found = Uncompared::find(&self.summary, &self.identity, level, &leader.positions);
+        let Some(uncompared) = found.filter(|_| !is_ignored_by_raft) else { return Ok(()) };
+
+        // The operator permits the snapshot by deleting the warning.
+        let refusal = uncompared.refusal();
+        let has_warned = self.refusal.lock().expect("not poisoned").as_ref() == Some(&refusal);
+        if has_warned && !self.identity.warns_of(&refusal) {
+            return Ok(());
+        }
+
+        let logs = self.summary.log.shards().len().max(1) as u64;
+        if uncompared.keep_copy(&proposer.env, &self.identity, BLOCKING_COPY_BYTES_MAX / logs).await? {
+            return Ok(());
+        }
+
+        if !has_warned {
+            self.identity.store_loss(&refusal);
+            *self.refusal.lock().expect("not poisoned") =
+                self.identity.warns_of(&refusal).then(|| refusal.clone());
+        }
+        Err(io::Error::other(refusal))
+    }
+}
