@@ -115,9 +115,39 @@ def test_a_lost_revocation_stops_the_replay_and_keeps_its_progress(node, tmp_pat
     node.call("ACL", "SETUSER", "admin", "on", ">secret", "~*", "+@all")
     writes = [("INCR", "app:n")] * 300
     file = file_of(tmp_path, [*writes, ("ACL", "SETUSER", "default", "resetkeys", "~app:*"), *writes])
-    assert "NOPERM" in replay(node, file, "--overwrite-all")[1]
+    assert "NOPERM" in replay(node, file, "--overwrite", "301")[1]
     assert "the replay is complete" in replay(node, file, "--user", "admin", "--password", "secret")[1]
     assert node.call("GET", "app:n") == b"600"
+
+
+@pytest.mark.parametrize("logs", ["shared", "separate"])
+def test_a_setting_of_an_unknown_age_is_overwritten_only_by_number(make_cluster, tmp_path, logs):
+    (node,) = make_cluster(["shards=2", f"shard-logs={logs}"]).start(1).nodes
+    node.call("CONFIG", "SET", "maxmemory-policy", "volatile-ttl")
+    lost = ("CONFIG", "SET", "maxmemory-policy", "volatile-lru")
+    file = file_of(tmp_path, [lost])
+    code, text = replay(node, file, "--overwrite-all")
+    assert code == 1 and "with --overwrite 1" in text, text
+
+    # The transaction of a replay aborts if the setting changes after its check.
+    with node.connect() as connection:
+        connection.call("WATCH", connection.call("QUORATE", "DIGEST", "WATCH", "", "setting maxmemory-policy"))
+        node.call("CONFIG", "SET", "maxmemory-policy", "volatile-lfu")
+        connection.pipeline([("MULTI",), ("SET", "k", 1), lost, ("EXEC",)])
+    assert node.call("CONFIG", "GET", "maxmemory-policy")[1] == b"volatile-lfu"
+
+    assert replay(node, file, "--overwrite", "1")[0] == 0
+    assert node.call("CONFIG", "GET", "maxmemory-policy")[1] == b"volatile-lru"
+
+
+def test_a_deleted_key_of_any_log_stays_missing(make_cluster, tmp_path):
+    (node,) = make_cluster(["shards=2", "shard-logs=separate"]).start(1).nodes
+    keys = [f"k{n}" for n in range(8)]
+    for key in keys:
+        node.call("SET", key, 1)
+    node.call("DEL", *keys)
+    code, text = replay(node, file_of(tmp_path, [("SET", key, "lost") for key in keys]))
+    assert code == 1 and text.count("may have changed") == 8 and node.call("EXISTS", *keys) == 0, text
 
 
 def test_the_commands_in_files_of_earlier_releases_do_not_stop_the_replay(node, tmp_path):

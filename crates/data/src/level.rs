@@ -102,6 +102,8 @@ pub struct Behaviour {
     pub evaluates_conditions: bool,
     /// A changeset delimits each transaction and names the keys that it has read, for the replay of void writes.
     pub notes_reads: bool,
+    /// WATCH of a reserved key name covers a user, a setting, a library or an index, for the replay of lost writes.
+    pub watches_definitions: bool,
     /// Jobs have UIDs, task names, their own limits and traces. Claims can be repeated and started, results stay for dependents, and
     /// transactions can roll back.
     pub identifies_jobs: bool,
@@ -160,6 +162,7 @@ impl Behaviour {
             follows_merge_rules: eight,
             evaluates_conditions: level >= 9,
             notes_reads: level >= 9,
+            watches_definitions: level >= 9,
             identifies_jobs: eight,
             has_module_types: eight,
             has_search: eight,

@@ -640,6 +640,14 @@ ProxyRepeatsWrites,
     ReplayIgnoresReads,
     /// The replay takes a key that was written since the fork for unchanged, because it has its old value (R196).
     ReplayComparesOnlyValues,
+    /// The replay takes a key that was created and deleted since the fork for unchanged (R196).
+    ReplayMissesDeletions,
+    /// The replay of void writes misses the writes of the group before its last exchange (R196).
+    ReplayMissesUnseenChangesets,
+    /// A lost acknowledgement removes a job that a client has replaced since the fork (R196).
+    ReplayRemovesReplacedJob,
+    /// The replay overwrites a user or a setting that changes right after its check (R196).
+    ReplayDoesNotWatchDefinitions,
     /// The replay applies a lost write that depends on a withheld one (R196).
     ReplayIgnoresWithheldWrites,
     /// The replay overwrites a write that arrives between its check and its transaction (R196).

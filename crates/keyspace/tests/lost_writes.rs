@@ -1,5 +1,6 @@
 //! The commands of a lost-writes file repeat the effects of the lost entries, at a later time and after other writes (R196).
 
+mod newer;
 mod programs;
 pub(crate) mod replayer;
 mod withheld;

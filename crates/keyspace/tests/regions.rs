@@ -14,7 +14,7 @@ use group::Group;
 
 pub(crate) const EAST: usize = 0;
 pub(crate) const WEST: usize = 1;
-const NORTH: usize = 2;
+pub(crate) const NORTH: usize = 2;
 
 /// Runs `before` in east for all regions, and then the concurrent writes `east` and `west`, in this order.
 fn concurrently(before: &str, east: &str, west: &str) -> Group {

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use quorate_data::types::stream::StreamId;
 
 use crate::state::deferred_effects::{Addition, Condition, DbKey, DeferredEffects, SKIPPED_PREFIX};
-use crate::state::footprint::{Footprint, Observation};
+use crate::state::footprint::{Footprint, Observation, Usage};
 use crate::state::psync_journal::Journal;
 
 /// Adds its argument to the set. The set has no TTL, because an interrupted replay may resume at any time.
@@ -34,13 +34,23 @@ impl DeferredEffects {
         self.added_entries.entry(at.clone()).or_default().insert(id, number);
     }
 
-    /// Numbers a removal like an addition if its write checks another key, so that the net change waits for that write.
+    /// Numbers a removal like an addition, so that the net change waits for its write.
     pub(super) fn add_removal(&mut self, write: &mut Footprint, at: DbKey) {
-        if write.keys.iter().any(|(other, key)| key.is_checked && *other != at) {
-            let number = self.additions.len();
-            self.additions.push(Addition { db: at.0, is_guarded: false });
-            self.removals.entry(at).or_default().push(number);
-            write.additions.push(number);
+        let number = self.additions.len();
+        self.additions.push(Addition { db: at.0, is_guarded: false });
+        self.removals.entry(at.clone()).or_default().push(number);
+        write.additions.push(number);
+        write.netted_keys.insert(at);
+    }
+
+    /// Takes the writes in their order. One that renames a queue or a stream, or sets its TTL, has its net change so far, and so needs
+    /// the earlier removals.
+    pub(super) fn follow_removals(&mut self, write: &mut Footprint) {
+        for (at, _) in write.keys.iter().filter(|(_, key)| key.usage == Usage::Changes) {
+            write.needs.extend(self.unfollowed_removals.remove(at).unwrap_or_default());
+        }
+        for at in &write.netted_keys {
+            self.unfollowed_removals.entry(at.clone()).or_default().extend(write.additions.last());
         }
     }
 

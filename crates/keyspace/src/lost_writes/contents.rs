@@ -6,18 +6,13 @@ use quorate_data::types::stream::{Stream, StreamId};
 use quorate_data::value::Value;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::state::footprint::{Base, Definitions};
+use crate::state::footprint::Base;
 use crate::state::keyspace::Keyspace;
 
 /// The limits of a preview.
 const SHOWN_BYTES: usize = 60;
 const SHOWN_ELEMENTS: usize = 6;
 const SHOWN_DOCUMENT_BYTES_MAX: usize = 4096;
-
-/// The kinds of [`Definitions`].
-pub(super) const USER: &str = "user";
-pub(super) const SETTING: &str = "setting";
-pub(super) const LIBRARY: &str = "library";
 
 pub(super) const MISSING: &str = "missing";
 /// A lock has no payload. Its expiry time tells it from other locks.
@@ -98,14 +93,6 @@ pub(super) fn preview(value: &Value, expiry_ms: u64) -> String {
     if expiry_ms == 0 { text } else { format!("{text}, expires at {expiry_ms}") }
 }
 
-pub(super) fn definition_name(kind: &str, name: &[u8]) -> String {
-    format!("{kind} {}", name.escape_ascii())
-}
-
-pub(super) fn index_name(db: usize, name: &[u8]) -> String {
-    format!("index {} in database {db}", name.escape_ascii())
-}
-
 impl Base {
     pub(super) fn of_definition(text: Option<&str>) -> Self {
         text.map_or(Self::Missing, |text| Self::Present { digest: xxh3_64(text.as_bytes()), expiry_ms: 0 })
@@ -131,28 +118,5 @@ impl Keyspace {
     pub(crate) fn preview_of(&self, db: usize, key: &[u8]) -> String {
         let record = self.live(db, self.hash(key), key);
         record.map_or_else(|| MISSING.into(), |record| preview(&record.value, record.expire_at_ms()))
-    }
-
-    pub(super) fn definitions(&self) -> Definitions {
-        let mut all = Definitions::new();
-        let mut add = |name: String, text: &[u8]| {
-            all.entry(name).or_default().push_str(&text.escape_ascii().to_string())
-        };
-
-        for user in self.users().iter() {
-            add(definition_name(USER, user.name()), &user.line());
-        }
-        for (name, value) in self.metadata() {
-            if let Some(name) = name.strip_prefix("config.") {
-                add(definition_name(SETTING, name.as_bytes()), value);
-            }
-        }
-        for (name, library) in &self.scripts.libraries {
-            add(definition_name(LIBRARY, name.as_bytes()), &library.code);
-        }
-        for (db, line) in self.search_indexes().commands() {
-            add(index_name(db, &line[1]), &line.join(&b' '));
-        }
-        all
     }
 }

@@ -6,11 +6,11 @@ use memchr::memmem::find;
 use quorate_resp::{Decoder, Limits};
 
 use super::additions::{HAS_ANY, SKIP};
-use super::contents::{LIBRARY, SETTING, USER, definition_name, index_name};
 use super::guard::{FUNCTION_START, RUN_STEPS, SCRIPT_START};
 use super::keys::{HOLD, KEEP_TTL, RESUME_TTL, REVIVE};
 use super::modules::EXECUTE;
 use super::queues::{MERGE_UNLESS_SKIPPED, REPLACE_OR_MERGE};
+use super::replay::jobs::ended_jobs;
 use super::retries::IS_NEW_REQUEST;
 use super::streams::{CREATE, PRELUDE};
 use super::strings::SCRATCH_KEY;
@@ -21,7 +21,8 @@ use crate::psync::documents::slices;
 use crate::psync::member_ttl::IF_KNOWN;
 use crate::regions::void::scripts::{ADD_ENTRY, RESTORE_IF_EXPIRED, WRITE, WRITE_CHECKED};
 use crate::state::deferred_effects::{SKIPPED_PREFIX, is_replay_state};
-use crate::state::footprint::{Base, Footprint, Role, Usage};
+use crate::state::definitions::{LIBRARY, SETTING, USER, aliases_name, definition_name, index_name};
+use crate::state::footprint::{Base, Footprint, Hazard, Role, Usage};
 
 /// Begins the script in which release 0.2.0 has joined void effects.
 const VOID_SCRIPT_START: &[u8] = b"local scripts = {";
@@ -147,6 +148,13 @@ impl Footprint {
         // The cluster refuses an unknown command.
         let Some(command) = resolve_any(words) else { return Some(()) };
 
+        if command.reads_unnamed_keys(words) {
+            self.hazards.insert(Hazard::UnnamedReads);
+        }
+        if let (Change::Restore, [_, key, _, changed, b"MERGE", base, ..]) = (command.effects.change, words) {
+            self.ended_jobs.extend(ended_jobs(&(*db, (*key).into()), base, changed)?);
+        }
+
         match (command.effects.change, words) {
             (_, [b"SELECT", index]) => *db = number(index)?,
             (_, [_, source, rest @ ..]) if command.is_script() => self.add_call(*db, source, rest, depth)?,
@@ -185,6 +193,7 @@ impl Footprint {
             (b"ACL" | b"FUNCTION", _) | (b"SCRIPT", b"FLUSH") => return None,
             // DD deletes the documents too.
             (b"FT.DROPINDEX", _) if words.len() > 2 => return None,
+            (b"FT.DROPINDEX", _) => vec![index_name(db, words.get(1)?), aliases_name(db, words[1])],
             _ if name.starts_with(b"FT.") => vec![index_name(db, words.get(1)?)],
             _ => Vec::new(),
         };
@@ -203,6 +212,7 @@ impl Footprint {
         }
 
         if source == MERGE_UNLESS_SKIPPED {
+            self.ended_jobs.extend(ended_jobs(&(db, (*keys.first()?).into()), args.get(1)?, args[0])?);
             self.needs.extend(args.iter().skip(3).step_by(2).filter_map(|word| number::<usize>(word)));
         }
 

@@ -244,7 +244,9 @@ impl Keyspace {
                     journal.deferred().streams.entry(change.at.clone()).or_insert_with(|| old.cloned());
                     if let (Some(Value::Stream(old)), Value::Stream(new)) = (old, new) {
                         journal.keep_consumed_entries(cause, change, old, new);
-                        if new.len() < old.len() {
+                        let is_added =
+                            cause.effects.change == Change::AddEntry && new.last_id() != old.last_id();
+                        if new.len() < old.len() + usize::from(is_added) {
                             journal.deferred().observations.push(Observation::Removal(change.at.clone()));
                         }
                     }

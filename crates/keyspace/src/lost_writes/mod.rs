@@ -44,9 +44,10 @@ use quorate_resp::encode_command;
 use crate::entry::apply::{Host, Outcome};
 use crate::psync::translate::KeyWriter;
 use crate::state::deferred_effects::{DbKey, DeferredEffects};
-use crate::state::footprint::{Observation, Role, Usage};
+use crate::state::footprint::{Fork, Hazard, Observation, Role, Usage};
 use crate::state::keyspace::Keyspace;
 use crate::state::psync_journal::{Journal, JournalEvent};
+use crate::state::regions::changeset::raise;
 
 pub use crate::state::deferred_effects::PROGRESS_KEY;
 pub use crate::state::footprint::{Footprint, Source};
@@ -58,6 +59,10 @@ pub use retries::{Replay, replays_request};
 pub(crate) const SCRIPT_ARGS_MAX: usize = 7000;
 pub(crate) const SCRIPT_BYTES_MAX: usize = 8 << 20;
 
+/// Larger effects are not made a transaction, because a node limits the size of one.
+const TRANSACTION_BYTES_MAX: usize = 256 << 20;
+const TRANSACTION_COMMANDS_MAX: usize = 500_000;
+
 /// The commands that repeat one write or transaction: each in RESP, with its database. The first may be its [annotation](is_annotation).
 pub type Commands = Vec<(usize, Vec<u8>)>;
 /// The name and the arguments of a command.
@@ -66,9 +71,9 @@ pub type Words = Vec<Vec<u8>>;
 /// A keyspace that reports the effects of the entries that it applies.
 pub struct LostWrites {
     keyspace: Keyspace,
-    /// The running digest and the keyspace version at the fork.
+    /// The running digest at the fork.
     fork_digest: u64,
-    fork_version: u64,
+    fork: Fork,
 }
 
 /// The numbers of events and of observations before each element of a batch.
@@ -93,7 +98,20 @@ impl LostWrites {
         journal.deferred =
             Some(DeferredEffects { now_ms, shared_token, has_job_uids, ..DeferredEffects::default() });
         journal.keeps_values = true;
-        Self { fork_digest: keyspace.digest(), fork_version: keyspace.version(), keyspace }
+
+        let fork = match keyspace.regions() {
+            Some(regions) => {
+                let mut seen = regions.live.progress.applied();
+                raise(&mut seen, regions.me(), regions.changeset_of_writes());
+                Fork::Region { group: regions.core.group, seen }
+            }
+            None => Fork::Timeline {
+                cluster: keyspace.meta.cluster_id,
+                term: keyspace.term(),
+                version: keyspace.version(),
+            },
+        };
+        Self { fork_digest: keyspace.digest(), fork, keyspace }
     }
 
     /// Applies the next entry, which may have no batch. `None` if it comes from a newer version.
@@ -113,29 +131,38 @@ impl LostWrites {
 
         let mut writes = Vec::new();
         for (event, observation) in boundaries.0.into_iter().rev() {
-            let mut commands = commands_of(events.split_off(event.min(events.len())));
+            let events = events.split_off(event.min(events.len()));
+            let spans_logs = events
+                .iter()
+                .any(|it| matches!(it, JournalEvent::Commit(..) | JournalEvent::ParticipantCommit(..)));
+            let mut commands = commands_of(events);
             let mut footprint =
                 self.keyspace.journal()?.deferred().footprint(&commands, observations.split_off(observation));
             footprint.role = Role::Effect;
+            footprint.hazards.extend(spans_logs.then_some(Hazard::SeveralLogs));
             // A key that no command has named gets an early net change, on which its later ones build.
             for key in footprint.keys.values_mut().filter(|key| key.lost_value.is_none()) {
                 key.usage = Usage::Changes;
             }
 
             // Its changes of queues and streams follow at the end, and need a write that can be withheld.
-            let may_be_withheld =
-                !footprint.needs.is_empty() || footprint.keys.values().any(|key| key.is_checked);
+            let may_be_withheld = !footprint.needs.is_empty()
+                || !footprint.hazards.is_empty()
+                || footprint.keys.values().any(|key| key.is_checked);
             if commands.is_empty() && may_be_withheld && !footprint.additions.is_empty() {
                 let mut bytes = Vec::new();
                 encode_command(&mut bytes, &["PING"]);
                 commands.push((0, bytes));
             }
             if !commands.is_empty() {
-                writes.push(self.annotate(footprint, commands));
+                writes.push((footprint, commands));
             }
         }
         writes.reverse();
-        Some(writes)
+
+        let deferred = self.keyspace.journal()?.deferred();
+        writes.iter_mut().for_each(|(footprint, _)| deferred.follow_removals(footprint));
+        Some(writes.into_iter().map(|(footprint, commands)| self.annotate(footprint, commands)).collect())
     }
 
     /// The effects that follow those of all entries.
@@ -181,9 +208,7 @@ impl LostWrites {
     }
 
     fn annotate(&self, mut footprint: Footprint, commands: Commands) -> Commands {
-        // A region that joins again loads all keys with new versions.
-        footprint.fork_version =
-            self.keyspace.regions().is_none().then_some((self.keyspace.meta.cluster_id, self.fork_version));
+        footprint.fork = self.fork.clone();
         footprint.source =
             Some(Source { fork: self.fork_digest, position: (self.keyspace.term(), self.keyspace.index()) });
         footprint.annotate(commands)
@@ -197,6 +222,13 @@ fn commands_of(events: Vec<JournalEvent>) -> Commands {
         JournalEvent::Locked(_) => Vec::new(),
     });
     lines.map(|line| (line.db, line.bytes)).collect()
+}
+
+/// Whether a file has these commands as one write.
+#[must_use]
+pub fn fits_transaction(commands: &Commands) -> bool {
+    commands.len() <= TRANSACTION_COMMANDS_MAX
+        && commands.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() <= TRANSACTION_BYTES_MAX
 }
 
 fn fits_script(args: &[&[u8]]) -> bool {

@@ -9,14 +9,14 @@ use quorate_data::varint::DecodeError;
 use quorate_inject::{Bug, is_injected};
 use quorate_resp::encode_command;
 
-use super::Commands;
 use super::contents::shortened;
 use super::keys::KeyChange;
+use super::{Commands, fits_transaction};
 use crate::command::routing::keys_of;
 use crate::command::{Change, Command, Flags, Group, Nested, Props};
 use crate::entry::batch::Watch;
 use crate::state::deferred_effects::{DbKey, DeferredEffects};
-use crate::state::footprint::{Base, EarlierTtl, Footprint, Observation, Usage};
+use crate::state::footprint::{Base, EarlierTtl, Footprint, Hazard, Observation, Usage};
 use crate::state::keyspace::Keyspace;
 use crate::state::psync_journal::Journal;
 use crate::state::regions::changeset::{from_bytes, to_bytes};
@@ -47,12 +47,37 @@ impl Footprint {
         text.strip_prefix(ANNOTATION_PREFIX.as_bytes()).map(decode).transpose()
     }
 
+    /// Marks a write that is too large for a transaction. Its further commands are writes of their own, which then depend on it.
+    pub fn mark_oversized(&mut self) {
+        self.hazards.insert(Hazard::Oversized);
+        for key in self.keys.values_mut().filter(|key| key.usage == Usage::Adds) {
+            key.usage = Usage::Changes;
+        }
+    }
+
     /// Puts the annotation before the commands of a write.
-    pub(crate) fn annotate(&self, mut commands: Commands) -> Commands {
+    pub(crate) fn annotate(mut self, mut commands: Commands) -> Commands {
+        if commands.len() > 1 && !fits_transaction(&commands) {
+            self.mark_oversized();
+        }
+
         let mut bytes = Vec::new();
-        encode_command(&mut bytes, &["ECHO", &format!("{ANNOTATION_PREFIX}{}", hex::encode(to_bytes(self)))]);
+        encode_command(
+            &mut bytes,
+            &["ECHO", &format!("{ANNOTATION_PREFIX}{}", hex::encode(to_bytes(&self)))],
+        );
         commands.insert(0, (commands[0].0, bytes));
         commands
+    }
+}
+
+impl Command {
+    /// Whether its result depends on keys that are not among its arguments, as that of SCAN or of SORT with a pattern does.
+    pub(crate) fn reads_unnamed_keys(&self, args: &[&[u8]]) -> bool {
+        if self.has(Props::KEY_PATTERNS) {
+            return args.iter().skip(2).any(|word| word.contains(&b'*'));
+        }
+        self.flags.contains(Flags::READONLY) && (self.keys.is_empty() || self.is_query())
     }
 }
 
@@ -60,7 +85,7 @@ impl DeferredEffects {
     /// Completes what follows from the commands of a write with what was observed while it ran.
     pub(super) fn footprint(&mut self, commands: &Commands, observations: Vec<Observation>) -> Footprint {
         let mut footprint = Footprint::of_encoded(commands);
-        let has_decided = observations.iter().any(|it| matches!(it, Observation::Decision));
+        let decisions = observations.iter().filter(|it| matches!(it, Observation::Decision)).count();
         let mut removals = BTreeSet::new();
 
         for observation in observations {
@@ -69,7 +94,7 @@ impl DeferredEffects {
                 Observation::Key(at, usage, value) => {
                     let key = footprint.keys.entry(at).or_default();
                     key.usage = key.usage.max(usage);
-                    key.is_checked |= has_decided;
+                    key.is_checked |= decisions > 0;
                     key.lost_value = Some(value);
                 }
                 Observation::Definitions(before) => {
@@ -89,6 +114,7 @@ impl DeferredEffects {
                 Observation::ReplacedTtl(at, ms) => {
                     _ = footprint.earlier_ttls.entry(at).or_insert(EarlierTtl::Suspended(ms))
                 }
+                Observation::UnnamedReads => _ = footprint.hazards.insert(Hazard::UnnamedReads),
                 Observation::Removal(at) => _ = removals.insert(at),
                 Observation::Command(_) | Observation::Decision => {}
             }
@@ -98,7 +124,10 @@ impl DeferredEffects {
             key.base = self.bases.get(at).copied().unwrap_or_default();
         }
         for at in removals {
-            self.add_removal(&mut footprint, at);
+            // The command that removes is one decision. On its own it needs no check beyond that of the net change.
+            if decisions > 1 || footprint.keys.iter().any(|(other, key)| key.is_checked && *other != at) {
+                self.add_removal(&mut footprint, at);
+            }
         }
         footprint
     }
@@ -158,6 +187,9 @@ impl Keyspace {
             if command.is_script() || (is_internal && args[0] != b"\0directory.set") {
                 // The commands that it runs are observed too.
                 return deferred.observations.push(Observation::Decision);
+            }
+            if command.reads_unnamed_keys(args) {
+                deferred.observations.push(Observation::UnnamedReads);
             }
             if command.keys.is_empty() && !command.flags.contains(Flags::READONLY) {
                 // The arguments may be secret.

@@ -23,11 +23,11 @@ use crate::state::keyspace::Keyspace;
 use crate::state::regions::changeset::{
     Changeset, Header, PART_BYTES_MAX, Vector, from_bytes, number_in, parse_body, raise,
 };
-use crate::state::regions::effect::{Effect, Origin};
+use crate::state::regions::effect::{Effect, Op, Origin};
 use crate::state::regions::history::{Fold, KeyHistory, KeyId, Lag};
 use crate::state::regions::note::{NOTE_DB, Note};
 use crate::state::regions::progress::{Presence, Progress};
-use crate::state::regions::run::Stored;
+use crate::state::regions::run::{Stored, only_removes};
 use crate::state::regions::table::{RegionId, Table};
 use crate::state::regions::{Link, MergeState, Phase, Regions, Target};
 
@@ -146,6 +146,7 @@ impl Regions {
     }
 
     fn store(&mut self, changeset: &Changeset) {
+        self.note_arrival(changeset);
         raise(&mut self.core.stored, changeset.region(), changeset.number());
         self.outbox.push(changeset.clone());
     }
@@ -186,6 +187,9 @@ impl Regions {
                 around.events.event(class, event, db, key);
             }
             let id = KeyId { hash: around.rules.hash(key), db, key };
+            if is_new_to_clients && (effect.op() == Op::Del || only_removes(effect.op())) {
+                self.note_removal(id.hash);
+            }
             let at_rest = || database.table.get(id.hash, key).map(Stored::from);
             self.change_history(target, id, around.rules, at_rest, |history, fold| match target {
                 Target::Live => {
@@ -431,6 +435,9 @@ impl Keyspace {
         self.limit_pending_results();
         self.install_next(if is_urgent == Some(true) { usize::MAX } else { SLICE_KEYS });
         self.adopt_from_regions();
+
+        let version = self.running_version();
+        self.observers.regions.iter_mut().for_each(|regions| regions.arrivals.exchanged_version = version);
         Ok(())
     }
 

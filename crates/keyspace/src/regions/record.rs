@@ -10,7 +10,7 @@ use crate::command::{Change, Command, Flags, Group, KeyFlags, KeySpec, Merge, Ne
 use crate::state::key::Key;
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::regions::effect::{Effect, Op};
-use crate::state::regions::note::Note;
+use crate::state::regions::note::{NOTE_DB, Note};
 use crate::state::regions::recorder::{Element, Touched};
 use crate::state::regions::run::Stored;
 use crate::state::regions::table::{Placement, Scope};
@@ -99,6 +99,9 @@ impl Keyspace {
             self.note_reads_in_region(db, []);
         } else if (has_decided || decides) && command.nested != Nested::Once {
             self.note_reads_in_region(db, keys_of(args));
+        }
+        if command.reads_unnamed_keys(args) {
+            self.note_reads_in_region(NOTE_DB, [&b""[..]]);
         }
     }
 

@@ -328,6 +328,7 @@ fn take_begin(body: &mut &[u8]) -> Result<Keyspace> {
     let mut keyspace = Keyspace::new(databases);
     for database in &mut keyspace.databases {
         database.swapped_version = take_varint(body)?;
+        database.flushed_version = version;
     }
     let meta = &mut keyspace.meta;
     meta.level = semantics;

@@ -58,6 +58,11 @@ impl Keyspace {
         std::mem::take(&mut self.changed)
     }
 
+    /// The version of the last change, which may be one of the running command.
+    pub(crate) fn running_version(&self) -> u64 {
+        self.meta.version + u64::from(self.changed)
+    }
+
     /// Makes changes with a version of their own, whatever becomes of the running command.
     pub(crate) fn change_separately(&mut self, change: impl FnOnce(&mut Self)) {
         let has_changed = std::mem::take(&mut self.changed);
@@ -271,6 +276,7 @@ impl Keyspace {
         self.events.changed(db, key);
         let mut record = self.databases[db].remove(hash, key)?;
         self.on_value_taken(db, key, &mut record.value);
+        self.deletions.note(db, hash, version);
         self.record_existence_change(db, hash, None, version);
         self.signal_if_gone(db, key, &record.value);
         let expire_at_ms = record.expire_at_ms();
@@ -342,6 +348,7 @@ impl Keyspace {
         self.settle_writes();
         let of_members = std::mem::take(&mut self.databases[db].member_expiries).into_indexes();
         let (table, expiries) = self.databases[db].take_contents();
+        self.databases[db].flushed_version = version;
         of_members
             .into_iter()
             .chain([expiries])
@@ -441,6 +448,7 @@ impl Keyspace {
             // Date the removal to the key's last change: a WATCH that started after the expiry already saw the key as missing.
             let version = self.databases[db].version_of(&record);
             self.databases[db].watch_versions.record(hash, version);
+            self.deletions.note(db, hash, version);
             self.counters.expired();
             self.record_effect(Effect::Reclaim, db, hash);
             self.notify_expired(db, key.as_bytes());

@@ -28,6 +28,8 @@ pub(crate) struct Database {
     pub(crate) watch_versions: WatchVersions,
     /// The keyspace version at which SWAPDB last gave these contents their database number.
     pub(crate) swapped_version: u64,
+    /// An upper bound on the version at which all keys were last removed at once; not replicated.
+    pub(crate) flushed_version: u64,
     /// The number of keys of type lock.
     pub(crate) locks: usize,
     pub(super) shard_counts: ShardCounts,
@@ -43,6 +45,7 @@ impl Database {
             member_expiries: MemberExpiries::default(),
             watch_versions: WatchVersions::default(),
             swapped_version: 0,
+            flushed_version: 0,
             locks: 0,
             shard_counts: ShardCounts::default(),
             changed_keys: ChangedKeys::default(),

@@ -113,8 +113,10 @@ pub(crate) struct DeferredEffects {
     pub(crate) settled_additions: usize,
     /// The position in `additions` of each entry that a lost write has added to a stream.
     pub(crate) added_entries: BTreeMap<DbKey, BTreeMap<StreamId, usize>>,
-    /// The position in `additions` of each removal from a queue or a stream that has depended on another key.
+    /// The position in `additions` of each removal from a queue or a stream that has depended on a read.
     pub(crate) removals: BTreeMap<DbKey, Vec<usize>>,
+    /// Those of them that no later write needs yet.
+    pub(crate) unfollowed_removals: BTreeMap<DbKey, Vec<usize>>,
     /// The last token at the fork, or 0 without sessions. The target does not know later ONCE sessions.
     pub(crate) shared_token: u64,
     /// The condition of each acknowledgement in the running transaction or script, if it has one.

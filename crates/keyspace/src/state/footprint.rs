@@ -7,9 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::deferred_effects::DbKey;
-
-/// The text of each user, setting, function library and search index, by a name such as `user app`.
-pub(crate) type Definitions = BTreeMap<String, String>;
+use super::definitions::Definitions;
+use super::regions::changeset::Vector;
 
 /// What a key or a definition was before the lost writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,6 +64,35 @@ pub(crate) enum Role {
     DeletesSkipped,
 }
 
+/// The last state that the lost writes share with the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Fork {
+    #[default]
+    Unknown,
+    /// A state of log 0, with its keyspace version.
+    Timeline { cluster: [u8; 16], term: u64, version: u64 },
+    /// The changesets that an active-active region had applied.
+    Region { group: u64, seen: Vector },
+}
+
+/// Why no check can show that a write is safe.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) enum Hazard {
+    UnnamedReads,
+    SeveralLogs,
+    Oversized,
+}
+
+/// A job as it was at the fork.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct EndedJob {
+    pub(crate) queue: DbKey,
+    pub(crate) number: u64,
+    pub(crate) id: Vec<u8>,
+    pub(crate) tries: u32,
+    pub(crate) due_ms: u64,
+}
+
 /// Where a write comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Source {
@@ -93,8 +121,12 @@ pub struct Footprint {
     pub(crate) earlier_ttls: BTreeMap<DbKey, EarlierTtl>,
     /// Its ONCE session, its sequence number and its hash.
     pub(crate) request: Option<[u64; 3]>,
-    /// The ID of its cluster, and the keyspace version at the fork.
-    pub(crate) fork_version: Option<([u8; 16], u64)>,
+    pub(crate) fork: Fork,
+    pub(crate) hazards: BTreeSet<Hazard>,
+    /// The jobs from before the fork that it removes or completes, and that a client may have replaced.
+    pub(crate) ended_jobs: Vec<EndedJob>,
+    /// The keys of which other writes of the file have a net result that includes a removal or a TTL of this one.
+    pub(crate) netted_keys: BTreeSet<DbKey>,
     /// `None` if the footprint was inferred from the commands alone.
     pub source: Option<Source>,
     /// The start of the commands that ran on the lost timeline, with the reads. Empty if they are unknown.
@@ -109,6 +141,7 @@ pub(crate) enum Observation {
     Key(DbKey, Usage, String),
     /// The write is more than plain additions, so it depends on all its keys.
     Decision,
+    UnnamedReads,
     Definitions(Definitions),
     Addition(usize),
     /// The write has used QJOB on this queue, or has removed entries of this stream.

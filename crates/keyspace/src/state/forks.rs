@@ -58,7 +58,12 @@ impl Keyspace {
     /// Advances the fencing tokens if `term`, whose first batch is being applied, belongs to a new timeline.
     pub(crate) fn skip_tokens_after_fork(&mut self, term: u64) {
         let level = self.level();
-        if !level.forks_by_timeline && term / FORK_TERMS > self.meta.timed_term / FORK_TERMS {
+        let is_fork = term / FORK_TERMS > self.meta.timed_term / FORK_TERMS;
+        if is_fork {
+            self.deletions.forks.insert(term, self.meta.version);
+            self.list_deletions();
+        }
+        if is_fork && !level.forks_by_timeline {
             self.meta.sessions.begin_fork(self.meta.last_token, false);
         }
         let block = if level.forks_by_timeline { FORK_TERMS } else { TAKEOVER_TERMS };

@@ -10,6 +10,7 @@ use super::access_set::AccessSet;
 use super::blocked_clients::{BlockedClients, BlockedId};
 use super::cache_leases::CacheLeases;
 use super::change_capture::Capture;
+use super::deletions::Deletions;
 use super::due_calls::DueCalls;
 use super::events::{EventBuffer, Interest, KeyspaceEvent, NotifyFlags};
 use super::history::History;
@@ -78,6 +79,7 @@ pub struct Keyspace {
     /// Local to this node; not replicated.
     pub(crate) inventory: Inventory,
     pub(crate) sizes: Sizes,
+    pub(crate) deletions: Deletions,
     /// Blocked commands whose keys have migrated, each as a payload of its own; not replicated.
     pub(crate) displaced: Vec<(BlockedId, Vec<u8>)>,
     /// Due jobs that this shard cannot execute alone; not replicated.
@@ -321,6 +323,7 @@ impl Keyspace {
             slot_map: None,
             inventory: Inventory::default(),
             sizes: Sizes::default(),
+            deletions: Deletions::default(),
             displaced: Vec::new(),
             due_calls: DueCalls::default(),
             known_hash: KnownHash::default(),
@@ -603,6 +606,7 @@ impl Keyspace {
             None => {
                 existed
                     || database.watch_versions.last(hash).max(self.settings.arrived_version) > as_of_version
+                    || self.has_watched_definition_changed(key)
             }
         }
     }

@@ -25,6 +25,7 @@
 //! | `events` | messages, keyspace notifications and invalidations for the node's clients |
 //! | `reports` | the commands that jobs have executed, for statistics and the audit log |
 //! | `psync_journal`, `deferred_effects`, `footprint` | the changes recorded for Redis replicas and for lost-writes files |
+//! | `deletions`, `definitions` | the deleted keys, and the users and settings, that a replay of lost writes checks |
 //! | `regions` | the state of an active-active region |
 //! | `access`, `evict` | LRU and LFU tracking; eviction |
 //! | `counters`, `hll_cache`, `sizes` | statistics; cached PFCOUNT results; memory estimates |
@@ -46,6 +47,8 @@ pub(crate) mod contents;
 pub(crate) mod counters;
 pub(crate) mod database;
 pub(crate) mod deferred_effects;
+pub(crate) mod definitions;
+pub(crate) mod deletions;
 pub(crate) mod digest;
 pub(crate) mod due_calls;
 pub(crate) mod events;

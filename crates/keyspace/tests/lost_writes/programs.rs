@@ -46,7 +46,7 @@ impl Program {
         let script =
             |source: String| format!("EVAL {} 0", source.replace("call", "redis.call").replace(' ', "\t"));
 
-        let choice = random.below(15);
+        let choice = random.below(17);
         let (lines, keys) = match choice {
             0 => (format!("INCRBY {a} {n}"), vec![&a]),
             1 => (format!("RPUSH {list} {n}; HINCRBY {hash} f {n}"), vec![&list, &hash]),
@@ -65,6 +65,8 @@ impl Program {
             ),
             12 => (script(format!("return call('INCRBY','{b}',call('LLEN','{list}'))")), vec![&b, &list]),
             13 => (script(format!("return call('HSET','{hash}',call('INCR','{a}'),{n})")), vec![&a, &hash]),
+            14 => (format!("INCR {a}; DEL {a}"), vec![&a]),
+            15 => (format!("RPUSH {list} {n}; RPOP {list}"), vec![&list]),
             _ => {
                 (script(format!("return call('SET','{b}',(call('GET','{a}') or 0)+{n},'GET')")), vec![&a, &b])
             }
@@ -176,7 +178,17 @@ struct Checked {
 
 impl Checked {
     fn run_newer(&mut self, program: &Program) {
+        let watches = Vec::from_iter(program.keys.iter().map(|key| (key, self.model.watch(key))));
         assert_eq!(self.cluster.apply(program.batch(self.keyspace())), program.run(&mut self.model));
+
+        for (key, watch) in watches {
+            if self.model.keyspace.watch_broken(0, watch.key, watch.as_of_version, watch.existed) {
+                self.newer_keys.insert(key.clone());
+            }
+        }
+        if let Cluster::Regions(group) = &mut self.cluster {
+            group.pass(200, 200);
+        }
     }
 }
 
@@ -207,13 +219,8 @@ impl Target for Checked {
 
     fn before_transaction(&mut self) {
         if self.live_writes > 0 && self.random.below(3) == 0 {
-            let key = key('n', self.random.below(KEYS));
-            let mut batch = BatchBuilder::new();
-            let line = format!("SET {key} {}", 1_000_000 * self.live_writes);
-            batch.command(0, &words(&line));
-            self.cluster.apply(batch);
-            self.model.run(0, &line);
-            self.newer_keys.insert(key);
+            let program = Program::random(&mut self.random);
+            self.run_newer(&program);
             self.live_writes -= 1;
         }
     }
@@ -240,8 +247,6 @@ fn violations(seed: u64, has_regions: bool) -> Vec<String> {
         Cluster::of_timelines(&shared, &lost)
     };
     let model = replica_after(&shared);
-    let at_fork = contents(&model.keyspace);
-    let fork_version = model.keyspace.version();
     let mut checked = Checked {
         cluster,
         model,
@@ -252,14 +257,7 @@ fn violations(seed: u64, has_regions: bool) -> Vec<String> {
         violations: Vec::new(),
     };
 
-    // A key that has its old value again counts as changed only between timelines, and only if it exists.
     newer.iter().for_each(|program| checked.run_newer(program));
-    let now = contents(&checked.model.keyspace);
-    let is_changed = |key: &&String| {
-        at_fork.get(*key) != now.get(*key)
-            || (!has_regions && checked.model.keyspace.watch_broken(0, key.as_bytes(), fork_version, true))
-    };
-    checked.newer_keys = at_fork.keys().chain(now.keys()).filter(is_changed).cloned().collect();
 
     // The first run is interrupted, and the third has nothing left to apply.
     let mut replay = Replay { file: &file, batch_writes: 1 + checked.random.below(5) as usize, done: 0 };
@@ -309,9 +307,15 @@ fn a_default_replay_never_destroys_a_newer_write() {
 
 #[test]
 fn the_programs_find_each_injected_bug() {
-    let in_both = [Bug::ReplayIgnoresReads, Bug::ReplayIgnoresWithheldWrites, Bug::ReplayDoesNotWatch];
+    let in_both = [
+        Bug::ReplayIgnoresReads,
+        Bug::ReplayIgnoresWithheldWrites,
+        Bug::ReplayDoesNotWatch,
+        Bug::ReplayComparesOnlyValues,
+        Bug::ReplayMissesDeletions,
+    ];
     let cases = in_both.into_iter().flat_map(|bug| [(bug, false), (bug, true)]);
-    for (bug, has_regions) in cases.chain([(Bug::ReplayComparesOnlyValues, false)]) {
+    for (bug, has_regions) in cases.chain([(Bug::ReplayMissesUnseenChangesets, true)]) {
         let _bug = inject(Some(bug));
         assert!(
             (0..60).any(|seed| !violations(seed, has_regions).is_empty()),

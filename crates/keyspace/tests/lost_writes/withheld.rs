@@ -8,10 +8,10 @@ use crate::regions::group::Group;
 use crate::regions::shared_state::take_over_from_east;
 use crate::regions::{EAST, WEST};
 
-const JOBS: &str = "EVAL local_q=redis.call('QINFO','home:q')return_q_and_q[2]or_0 0";
+pub(super) const JOBS: &str = "EVAL local_q=redis.call('QINFO','home:q')return_q_and_q[2]or_0 0";
 
 /// The cluster and the file after a takeover, and after the removal of a region.
-fn forks(shared: &str, lost: &str, newer: &str) -> [(Box<dyn Target>, Vec<Write>); 2] {
+pub(super) fn forks(shared: &str, lost: &str, newer: &str) -> [(Box<dyn Target>, Vec<Write>); 2] {
     let run = |group: &mut Group, region, lines| {
         for line in parse(lines) {
             group.run_args(region, &slices(&line));
@@ -30,7 +30,7 @@ fn forks(shared: &str, lost: &str, newer: &str) -> [(Box<dyn Target>, Vec<Write>
     [(Box::new(fork), file), (Box::new(group), void)]
 }
 
-fn integer(target: &mut dyn Target, line: &str) -> i64 {
+pub(super) fn integer(target: &mut dyn Target, line: &str) -> i64 {
     let reply = target.execute(0, &slices(&parse(line)[0]));
     reply.trim_start_matches(':').trim_end_matches("\\r\\n").parse().expect(&reply)
 }

@@ -166,7 +166,11 @@ pub(super) async fn full_digest(node: Rc<Node>, connection: Rc<Connection>, args
 /// The running digest and its log index. Equal indexes must have equal digests (R10). With several shards the index is a sum, so digests
 /// are comparable only while there are no writes.
 pub(super) fn digest(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
-    if cx.node.replica.with_keyspace(|k| k.answer_replay(cx.connection.auth.user.get(), &args[2..], reply))? {
+    let log = match args[2..] {
+        [form, _, _, key] if form.eq_ignore_ascii_case(b"key") => cx.node.shards.with_key(key),
+        _ => &cx.node.replica,
+    };
+    if log.with_keyspace(|k| k.answer_replay(cx.connection.auth.user.get(), &args[2..], reply))? {
         return Ok(());
     }
 

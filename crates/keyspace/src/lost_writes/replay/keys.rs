@@ -2,8 +2,12 @@
 //!
 //! A key is compared with its base in the file until the replay writes it. That transaction stores a *stamp* of the result, which takes
 //! the place of the base, also in a later run.
+//!
+//! An equal value is not enough: the node must also show, by keyspace versions, that no client has written or deleted the key since then.
+//! A script cannot read versions. So the stamps of one transaction form a *generation*, whose version is that of the hash of stamps. The
+//! next transaction stores that version before it changes the hash.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use quorate_data::encodings::EncodingRules;
@@ -13,28 +17,145 @@ use quorate_resp::Value;
 use quorate_script::Sha;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Connection, accepted, words};
+use super::{Connection, accepted, send_in_databases, words};
 use crate::lost_writes::Words;
 use crate::lost_writes::contents::{LOCK_DIGEST, MISSING, digest, preview};
 use crate::lost_writes::infer::number;
 use crate::state::deferred_effects::DbKey;
-use crate::state::footprint::Base;
+use crate::state::footprint::{Base, Fork};
 use crate::state::keyspace::is_past;
+use crate::state::regions::changeset::to_bytes;
 
 /// The stamp of a key that stays changed, whatever value it gets.
 pub(super) const CHANGED: &[u8] = b"changed";
+/// The field with the number of the last generation.
+const GENERATION: &[u8] = b"generation";
 
 /// The state of a key at the fork.
 #[derive(Clone, Copy)]
-pub(super) struct Expected {
+pub(super) struct Expected<'a> {
     pub(super) base: Base,
-    pub(super) fork_version: Option<([u8; 16], u64)>,
+    pub(super) fork: &'a Fork,
 }
 
 /// The result of a comparison.
+#[derive(Clone)]
 pub(super) struct Found {
+    /// It is not known to be unchanged.
     pub(super) is_changed: bool,
+    /// Its value is known to differ from that at the fork.
+    pub(super) differs: bool,
     pub(super) value: String,
+}
+
+/// The reply to `QUORATE DIGEST KEY`.
+pub(super) struct Versions<'a> {
+    /// The versions of different logs cannot be compared.
+    log: &'a str,
+    /// A lower bound.
+    fork: u64,
+    /// Upper bounds on the last write of the key, and on the last flush of its database.
+    written: u64,
+    flushed: u64,
+}
+
+impl<'a> Versions<'a> {
+    fn query((db, key): (usize, &[u8]), fork: &Fork) -> Words {
+        words(&[
+            b"QUORATE",
+            b"DIGEST",
+            b"KEY",
+            hex::encode(to_bytes(fork)).as_bytes(),
+            db.to_string().as_bytes(),
+            key,
+        ])
+    }
+
+    /// `None` if the node does not know them, or is of release 0.2.0.
+    fn parse(reply: &'a Value) -> Option<Self> {
+        let [log, fork, written, flushed] = reply.as_array()? else { return None };
+        let [fork, written, flushed] = [fork, written, flushed].map(|version| Some(version.as_int()? as u64));
+        Some(Self { log: log.as_str()?, fork: fork?, written: written?, flushed: flushed? })
+    }
+
+    /// A key that seems to have expired may have been flushed before.
+    fn is_untouched_since(&self, version: u64, has_expired: bool) -> bool {
+        if is_injected(Bug::ReplayComparesOnlyValues) {
+            return true;
+        }
+        self.written <= version && (!has_expired || self.flushed <= version)
+    }
+}
+
+/// What the replay has left in a key.
+struct Stamp<'a> {
+    /// The reply to PEXPIRETIME.
+    expiry: i64,
+    sha: &'a str,
+    generation: u64,
+}
+
+impl<'a> Stamp<'a> {
+    fn parse(reply: &'a Value) -> Option<Self> {
+        let mut fields = reply.as_str()?.split(' ');
+        Some(Self {
+            expiry: fields.next()?.parse().ok()?,
+            sha: fields.next()?,
+            generation: fields.next()?.parse().ok()?,
+        })
+    }
+}
+
+/// The hash of stamps before a transaction.
+pub(super) struct Stamps<'a> {
+    key: &'a [u8],
+    generation: u64,
+    /// The log and the version of that generation. Empty if they are unknown.
+    position: String,
+}
+
+impl<'a> Stamps<'a> {
+    pub(super) fn read(cluster: &mut dyn Connection, key: &'a [u8]) -> io::Result<Self> {
+        let generation = accepted(cluster.send(vec![words(&[b"HGET", key, GENERATION])])?.remove(0))?;
+        let versions = cluster.send(vec![Versions::query((0, key), &Fork::Unknown)])?;
+        let position = Versions::parse(&versions[0]).map(|it| format!("{} {}", it.log, it.written));
+        Ok(Self {
+            key,
+            generation: generation.as_bytes().and_then(number).unwrap_or(0),
+            position: position.unwrap_or_default(),
+        })
+    }
+
+    /// The command that must precede any other change of the hash.
+    pub(super) fn next_generation(&self) -> Words {
+        let next = (self.generation + 1).to_string();
+        words(&[
+            b"HSET",
+            self.key,
+            &position_field(self.generation),
+            self.position.as_bytes(),
+            GENERATION,
+            next.as_bytes(),
+        ])
+    }
+
+    /// The positions of the generations of these stamps.
+    fn positions(&self, cluster: &mut dyn Connection, stamps: &[Value]) -> io::Result<BTreeMap<u64, String>> {
+        let generations =
+            BTreeSet::from_iter(stamps.iter().filter_map(Stamp::parse).map(|stamp| stamp.generation));
+        let queries = generations.iter().map(|it| (0, words(&[b"HGET", self.key, &position_field(*it)])));
+
+        let mut positions = BTreeMap::new();
+        for (generation, reply) in generations.iter().zip(send_in_databases(cluster, queries)?) {
+            positions.insert(*generation, accepted(reply)?.as_str().unwrap_or_default().to_owned());
+        }
+        positions.insert(self.generation, self.position.clone());
+        Ok(positions)
+    }
+}
+
+fn position_field(generation: u64) -> Vec<u8> {
+    format!("position {generation}").into()
 }
 
 /// The field of a key's stamp.
@@ -50,74 +171,71 @@ pub(super) fn store_stamp(state_key: &[u8], at: &DbKey) -> Words {
 /// Watches keys, and compares them.
 pub(super) fn compare(
     cluster: &mut dyn Connection,
-    state_key: &[u8],
-    keys: &BTreeMap<&DbKey, Expected>,
+    state: &Stamps<'_>,
+    keys: &BTreeMap<&DbKey, Expected<'_>>,
 ) -> io::Result<BTreeMap<DbKey, Found>> {
     if keys.is_empty() {
         return Ok(BTreeMap::new());
     }
-    let all = Vec::from_iter(keys.keys().copied());
+    let mut for_each_key =
+        |name: &[u8]| send_in_databases(cluster, keys.keys().map(|(db, key)| (*db, words(&[name, key]))));
     let watch: &[u8] = if is_injected(Bug::ReplayDoesNotWatch) { b"EXISTS" } else { b"WATCH" };
-    for_each_key(cluster, watch, &all)?.into_iter().try_for_each(|reply| accepted(reply).map(drop))?;
+    for_each_key(watch)?.into_iter().try_for_each(|reply| accepted(reply).map(drop))?;
 
-    let payloads = for_each_key(cluster, b"DUMP", &all)?;
-    let expiries = for_each_key(cluster, b"PEXPIRETIME", &all)?;
+    let payloads = for_each_key(b"DUMP")?;
+    let expiries = for_each_key(b"PEXPIRETIME")?;
     let stamps =
-        cluster.send(all.iter().map(|at| words(&[b"HGET", state_key, &stamp_field(at)])).collect())?;
-    // The reads have brought the node's own state up to date. A node of release 0.2.0 refuses the query, so only values count there.
-    let versions = cluster.send(keys.iter().map(|(at, expected)| version_query(at, expected)).collect())?;
+        cluster.send(keys.keys().map(|at| words(&[b"HGET", state.key, &stamp_field(at)])).collect())?;
+    let positions = state.positions(cluster, &stamps)?;
+    // The reads have brought the node's own state up to date.
+    let versions =
+        cluster.send(keys.iter().map(|((db, key), it)| Versions::query((*db, key), it.fork)).collect())?;
     let now_ms = time_ms(cluster)?;
 
     let mut found = BTreeMap::new();
     for (index, (at, expected)) in keys.iter().enumerate() {
         let expiry = accepted(expiries[index].clone())?.as_int().unwrap_or(0);
-        let (current, value) = decode(&payloads[index], expiry.max(0) as u64)?;
+        let (current, mut value) = decode(&payloads[index], expiry.max(0) as u64)?;
         let has_expired = |expiry_ms| current == Base::Missing && is_past(expiry_ms, now_ms);
-
-        let is_changed = if let Some(stamp) = accepted(stamps[index].clone())?.as_bytes() {
-            let stamped_ms = stamp.split(|byte| *byte == b' ').next().and_then(number).unwrap_or(0);
-            let sha = Sha::of(payloads[index].as_bytes().unwrap_or_default());
-            stamp != format!("{expiry} {sha}").as_bytes() && !has_expired(stamped_ms)
-        } else {
-            let is_equal = match expected.base {
-                Base::Unknown | Base::Missing => current == Base::Missing,
-                base @ Base::Present { expiry_ms, .. } => current == base || has_expired(expiry_ms),
-            };
-            !is_equal || was_written(&versions[index], expected)
+        let has_base = match expected.base {
+            Base::Unknown | Base::Missing => current == Base::Missing,
+            base @ Base::Present { expiry_ms, .. } => current == base || has_expired(expiry_ms),
         };
-        found.insert((*at).clone(), Found { is_changed, value });
+
+        let stamp = accepted(stamps[index].clone())?;
+        let is_unchanged = match (Versions::parse(&versions[index]), Stamp::parse(&stamp)) {
+            (None, _) => {
+                value.push_str(" (this node cannot tell when it was written)");
+                false
+            }
+            (Some(versions), Some(stamp)) => {
+                let sha = Sha::of(payloads[index].as_bytes().unwrap_or_default()).to_string();
+                let is_gone = has_expired(stamp.expiry.max(0) as u64);
+                let is_untouched = match positions[&stamp.generation].split_once(' ') {
+                    Some((log, version)) if log == versions.log => {
+                        versions.is_untouched_since(version.parse().unwrap_or(0), is_gone)
+                    }
+                    // The stamp is in another log. Without a known fork, the key is one that the replay has created.
+                    _ => *expected.fork == Fork::Unknown,
+                };
+                is_untouched && (is_gone || (stamp.expiry, stamp.sha) == (expiry, &sha))
+            }
+            _ if stamp.as_bytes().is_some() => false,
+            (Some(versions), None) => {
+                let may_have_existed = match expected.base {
+                    Base::Unknown => versions.written > 0,
+                    base => base != Base::Missing,
+                };
+                has_base
+                    && versions
+                        .is_untouched_since(versions.fork, may_have_existed && current == Base::Missing)
+            }
+        };
+
+        let differs = !has_base && expected.base != Base::Unknown;
+        found.insert((*at).clone(), Found { is_changed: !is_unchanged, differs, value });
     }
     Ok(found)
-}
-
-fn version_query((db, key): &DbKey, expected: &Expected) -> Words {
-    let cluster = expected.fork_version.map(|(cluster, _)| hex::encode(cluster)).unwrap_or_default();
-    words(&[b"QUORATE", b"DIGEST", b"KEY", cluster.as_bytes(), db.to_string().as_bytes(), key])
-}
-
-fn was_written(version: &Value, expected: &Expected) -> bool {
-    if is_injected(Bug::ReplayComparesOnlyValues) {
-        return false;
-    }
-    version
-        .as_int()
-        .zip(expected.fork_version)
-        .is_some_and(|(version, (_, at_fork))| version as u64 > at_fork)
-}
-
-/// Sends a command for each key in its database, and ends in database 0.
-fn for_each_key(cluster: &mut dyn Connection, name: &[u8], keys: &[&DbKey]) -> io::Result<Vec<Value>> {
-    let mut replies = Vec::new();
-    for of_database in keys.chunk_by(|a, b| a.0 == b.0) {
-        let mut lines = vec![words(&[b"SELECT", of_database[0].0.to_string().as_bytes()])];
-        lines.extend(of_database.iter().map(|(_, key)| words(&[name, key])));
-        lines.push(words(&[b"SELECT", b"0"]));
-
-        let mut all = cluster.send(lines)?;
-        accepted(all.remove(0))?;
-        replies.extend(all.into_iter().take(of_database.len()));
-    }
-    Ok(replies)
 }
 
 fn time_ms(cluster: &mut dyn Connection) -> io::Result<u64> {

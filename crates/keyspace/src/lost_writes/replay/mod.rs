@@ -9,11 +9,13 @@
 //! | module | contents |
 //! |---|---|
 //! | `keys` | whether a key has changed |
+//! | `jobs` | whether a job was requested again |
 //! | `withheld` | the dependencies on withheld writes |
 //! | `retries` | the requests that clients have retried |
 //! | `ttls` | the TTL of a key whose later writes are not applied |
 //! | `queries` | the node's side |
 
+pub(super) mod jobs;
 mod keys;
 mod queries;
 mod retries;
@@ -23,14 +25,16 @@ mod withheld;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
+use quorate_inject::{Bug, is_injected};
 use quorate_resp::Value;
 
-use super::contents::{MISSING, SETTING, USER, shortened};
+use super::contents::{MISSING, shortened};
 use super::infer::number;
 use super::{PROGRESS_KEY, Words};
 use crate::state::deferred_effects::DbKey;
-use crate::state::footprint::{Base, Footprint, Role, Usage};
-use keys::{CHANGED, Expected, Found, compare, stamp_field, store_stamp};
+use crate::state::definitions::{ALIASES, SETTING, USER};
+use crate::state::footprint::{Base, Footprint, Hazard, Role, Usage};
+use keys::{CHANGED, Expected, Found, Stamps, compare, stamp_field, store_stamp};
 use retries::Retries;
 use ttls::RestoredTtls;
 use withheld::WithheldEffects;
@@ -126,7 +130,9 @@ pub struct Planner {
     effects: WithheldEffects,
     retries: Retries,
     /// The keys that were found changed, with their values then. They are not watched again, so a busy key cannot stall the replay.
-    changed: BTreeMap<DbKey, String>,
+    changed: BTreeMap<DbKey, Found>,
+    /// The plans since the last executed one.
+    aborts: usize,
 }
 
 fn words(words: &[&[u8]]) -> Words {
@@ -137,6 +143,36 @@ fn accepted(reply: Value) -> io::Result<Value> {
     match reply {
         Value::Error(why) => Err(io::Error::other(why)),
         reply => Ok(reply),
+    }
+}
+
+/// Sends each command in its database, and ends in database 0.
+fn send_in_databases(
+    cluster: &mut dyn Connection,
+    commands: impl Iterator<Item = (usize, Words)>,
+) -> io::Result<Vec<Value>> {
+    let mut replies = Vec::new();
+    for of_database in Vec::from_iter(commands).chunk_by(|a, b| a.0 == b.0) {
+        let mut lines = vec![words(&[b"SELECT", of_database[0].0.to_string().as_bytes()])];
+        lines.extend(of_database.iter().map(|(_, line)| line.clone()));
+        lines.push(words(&[b"SELECT", b"0"]));
+
+        let mut all = cluster.send(lines)?;
+        accepted(all.remove(0))?;
+        replies.extend(all.into_iter().take(of_database.len()));
+    }
+    Ok(replies)
+}
+
+impl Hazard {
+    fn reason(self) -> &'static str {
+        match self {
+            Self::UnnamedReads => "it has read keys that it does not name",
+            Self::SeveralLogs => "it is a part of a transaction over several logs",
+            Self::Oversized => {
+                "it is too large for a transaction, so stop the clients of its keys before you apply it"
+            }
+        }
     }
 }
 
@@ -215,9 +251,9 @@ impl Planner {
     pub fn plan(&mut self, cluster: &mut dyn Connection, batch: &Batch<'_>) -> io::Result<Plan> {
         debug_assert!(batch.len() == 1 || batch.iter().all(|(_, write)| !write.needs_own_batch()));
         self.watch_withheld(cluster, batch)?;
-        let mut found = self.compare_keys(cluster, batch)?;
-
         let mut plan = Plan::default();
+        let mut found = self.compare_keys(cluster, batch, &mut plan)?;
+
         let mut in_batch = WithheldEffects::default();
         let mut ttls = RestoredTtls::default();
         let mut withheld_count = self.withheld.len();
@@ -270,11 +306,13 @@ impl Planner {
 
         plan.after.extend(ttls.commands());
         self.add_bookkeeping(&mut plan, batch, &found);
+        self.aborts += 1;
         Ok(plan)
     }
 
     /// Notes that the transaction of a plan has been executed.
     pub fn commit(&mut self, batch: &Batch<'_>, plan: &Plan) {
+        self.aborts = 0;
         for (&(number, write), decision) in batch.iter().zip(&plan.decisions) {
             if let Decision::Withhold(_) = decision {
                 self.withheld.insert(number);
@@ -313,24 +351,29 @@ impl Planner {
         &mut self,
         cluster: &mut dyn Connection,
         batch: &Batch<'_>,
+        plan: &mut Plan,
     ) -> io::Result<BTreeMap<DbKey, Found>> {
         let mut unknown = BTreeMap::new();
         let mut found = BTreeMap::new();
         for (number, write) in batch {
             for (at, key) in write.keys.iter().filter(|(at, _)| self.last_check.get(*at) >= Some(number)) {
-                if let Some(value) = self.changed.get(at) {
-                    found.insert(at.clone(), Found { is_changed: true, value: value.clone() });
+                if let Some(changed) = self.changed.get(at) {
+                    found.insert(at.clone(), changed.clone());
                 } else {
-                    unknown
-                        .entry(at)
-                        .or_insert(Expected { base: key.base, fork_version: write.fork_version });
+                    unknown.entry(at).or_insert(Expected { base: key.base, fork: &write.fork });
                 }
             }
         }
 
-        found.extend(compare(cluster, &self.stamps_key, &unknown)?);
+        if found.is_empty() && unknown.is_empty() {
+            return Ok(found);
+        }
+
+        let stamps = Stamps::read(cluster, &self.stamps_key)?;
+        plan.before.push(stamps.next_generation());
+        found.extend(compare(cluster, &stamps, &unknown)?);
         let changed = found.iter().filter(|(_, found)| found.is_changed);
-        self.changed.extend(changed.map(|(at, found)| (at.clone(), found.value.clone())));
+        self.changed.extend(changed.map(|(at, found)| (at.clone(), found.clone())));
         Ok(found)
     }
 
@@ -348,34 +391,74 @@ impl Planner {
                 .undone_by(number, write)
                 .map(|later| format!("it could undo write {later}, which its client has retried")),
         );
-        // The session of a void write or of an older file may be one that the cluster never had.
-        if write.fork_version.is_some() && self.retries.is_unknown(number) {
+        if self.retries.is_unknown(number) {
             reasons.push("the cluster does not know whether its client has retried it".into());
         }
         if write.is_unbounded || !write.databases.is_empty() {
             reasons.push("it may change data that it does not name".into());
         }
+        reasons.extend(write.hazards.iter().map(|hazard| hazard.reason().into()));
 
         for (at, key) in write.keys.iter().filter(|(_, key)| key.is_checked) {
             let current =
                 found.get(at).ok_or_else(|| io::Error::other("the file has changed during the replay"))?;
             if current.is_changed {
                 let name = format!("key {} in database {}", shortened(&at.1), at.0);
-                reasons.push(conflict(&name, key.base, key.lost_value.as_deref(), &current.value));
+                reasons.push(conflict(&name, current.differs, key.lost_value.as_deref(), &current.value));
             }
         }
 
-        let mut may_overwrite = self.options.overwrites_all || self.options.overwrite.contains(&number);
+        let is_named = self.options.overwrite.contains(&number);
+        let mut may_overwrite = is_named || self.options.overwrites_all;
         for (name, base) in &write.definitions {
+            let is_protected = name.starts_with(USER) || name.starts_with(SETTING);
+            if !self.watch_definition(cluster, name)? && is_protected {
+                reasons.push(format!(
+                    "{name} could change during the replay: only cluster version 9 can watch it"
+                ));
+            }
+
             let Some(current) = changed_definition(cluster, name, *base)? else { continue };
-            reasons.push(conflict(name, *base, None, &current));
-            if *base != Base::Unknown && (name.starts_with(USER) || name.starts_with(SETTING)) {
+            reasons.push(conflict(name, *base != Base::Unknown, None, &current));
+            if is_protected && *base == Base::Unknown {
+                reasons
+                    .push(format!("if you know that it has not, apply this write with --overwrite {number}"));
+                may_overwrite &= is_named;
+            } else if is_protected {
                 reasons.push("a replay never overwrites a changed user or setting".into());
                 may_overwrite = false;
             }
         }
+        if may_overwrite {
+            return Ok(Decision::Apply);
+        }
 
-        Ok(if reasons.is_empty() || may_overwrite { Decision::Apply } else { Decision::Withhold(reasons) })
+        reasons.extend(jobs::conflicts(cluster, &write.ended_jobs, self.aborts)?);
+        if reasons.is_empty() {
+            return Ok(Decision::Apply);
+        }
+        let netted = BTreeSet::from_iter(write.netted_keys.iter().chain(write.earlier_ttls.keys()));
+        reasons.extend(netted.into_iter().map(|(db, key)| {
+            format!(
+                "check key {} in database {db}: other writes may include this one's TTL or removals",
+                shortened(key)
+            )
+        }));
+        Ok(Decision::Withhold(reasons))
+    }
+
+    /// Makes the transaction abort if a definition changes from now on. Returns false if the cluster cannot do that.
+    fn watch_definition(&self, cluster: &mut dyn Connection, name: &str) -> io::Result<bool> {
+        if is_injected(Bug::ReplayDoesNotWatchDefinitions) {
+            return Ok(true);
+        }
+        let query =
+            words(&[b"QUORATE", b"DIGEST", b"WATCH", self.options.key_prefix.as_bytes(), name.as_bytes()]);
+        let reply = cluster.send(vec![query])?.remove(0);
+        let Some(key) = reply.as_bytes() else { return Ok(false) };
+
+        accepted(cluster.send(vec![words(&[b"WATCH", key])])?.remove(0))?;
+        Ok(true)
     }
 
     /// Adds the commands that store the state after a batch.
@@ -422,8 +505,8 @@ impl Planner {
 }
 
 /// Describes a key or a definition with both values.
-fn conflict(name: &str, base: Base, lost: Option<&str>, current: &str) -> String {
-    let verb = if base == Base::Unknown { "may have" } else { "has" };
+fn conflict(name: &str, differs: bool, lost: Option<&str>, current: &str) -> String {
+    let verb = if differs { "has" } else { "may have" };
     format!(
         "{name} {verb} changed since the fork\n    lost:    {}\n    cluster: {current}",
         lost.unwrap_or("as this write leaves it")
@@ -442,6 +525,8 @@ fn changed_definition(cluster: &mut dyn Connection, name: &str, base: Base) -> i
 
     let text = replies[0].as_str();
     let is_unchanged = match base {
+        // The removal of an index destroys only the aliases that it has now.
+        _ if name.starts_with(ALIASES) && text.is_none() => true,
         // A missing user may have been deleted, and must not regain access.
         Base::Unknown => text.is_none() && !name.starts_with(USER),
         base => base == Base::of_definition(text),

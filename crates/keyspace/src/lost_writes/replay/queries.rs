@@ -1,11 +1,16 @@
-//! What a node tells a replay beyond ordinary reads: the forms `KEY`, `DEFINITION` and `REQUEST` of `QUORATE DIGEST`.
+//! What a node tells a replay beyond ordinary reads: the forms `KEY`, `DEFINITION`, `WATCH` and `REQUEST` of `QUORATE DIGEST`.
 
 use quorate_data::error::CommandError;
 
 use crate::command::patterns::idempotent_retries::REPLY_LOST;
 use crate::command::reply::Reply;
 use crate::lost_writes::infer::number;
+use crate::state::footprint::Fork;
 use crate::state::keyspace::Keyspace;
+use crate::state::regions::changeset::from_bytes;
+
+/// How many names are tried to find a key that belongs to this log.
+const KEY_NAMES_MAX: usize = 4096;
 
 const NOT_ADMIN: CommandError =
     CommandError::fixed("NOPERM this form of QUORATE DIGEST needs the permission for ACL SETUSER");
@@ -25,11 +30,15 @@ impl Keyspace {
         let integer = |word: &[u8]| number::<u64>(word).ok_or(CommandError::NOT_AN_INTEGER);
 
         match (&form.to_ascii_uppercase()[..], args) {
-            (b"KEY" | b"DEFINITION" | b"REQUEST", _) if !self.may_use_all_sessions(user) => {
+            (b"KEY" | b"DEFINITION" | b"WATCH" | b"REQUEST", _) if !self.may_use_all_sessions(user) => {
                 return Err(NOT_ADMIN);
             }
-            (b"KEY", [cluster, db, key]) => match self.version_in(cluster, integer(db)? as usize, key) {
-                Some(version) => reply.int(version as i64),
+            (b"KEY", [fork, db, key]) => {
+                let fork = hex::decode(fork).ok().and_then(|bytes| from_bytes(&bytes).ok());
+                self.reply_versions(&fork.ok_or(CommandError::SYNTAX)?, integer(db)? as usize, key, reply);
+            }
+            (b"WATCH", [prefix, name]) => match self.key_that_watches(prefix, name) {
+                Some(key) => reply.bulk(&key),
                 None => reply.null(),
             },
             (b"DEFINITION", [name]) => match self.definitions().get(&*String::from_utf8_lossy(name)) {
@@ -56,10 +65,55 @@ impl Keyspace {
         }
     }
 
-    /// The version of a key's last change. The versions of different clusters cannot be compared.
-    fn version_in(&self, cluster: &[u8], db: usize, key: &[u8]) -> Option<u64> {
-        let database =
-            self.databases.get(db).filter(|_| cluster == hex::encode(self.meta.cluster_id).as_bytes())?;
-        Some(self.live(db, self.hash(key), key)?.version().max(database.swapped_version))
+    /// A key of this log whose WATCH covers a definition.
+    fn key_that_watches(&self, prefix: &[u8], name: &[u8]) -> Option<Vec<u8>> {
+        let suffix = self.level().watches_definitions.then(|| self.watch_suffix_of(name))?;
+        let mut keys =
+            (0..KEY_NAMES_MAX).map(|number| [prefix, format!("{number}{suffix}").as_bytes()].concat());
+        keys.find(|key| self.owns(key))
+    }
+
+    /// Replies with the fields of [`super::keys::Versions`], or with null if this node does not have the key as it is.
+    fn reply_versions(&self, fork: &Fork, db: usize, key: &[u8], reply: &mut Reply<'_>) {
+        let is_merging = self.regions().is_some_and(|regions| regions.installing.is_some());
+        if db >= self.databases() || self.is_metadata_only() || !self.owns(key) || is_merging {
+            return reply.null();
+        }
+
+        let mut written = self.last_write_of(db, key);
+        if !self.exists_at(db, key, 0) {
+            // It may have been deleted in another log or region.
+            written = written.max(match (fork, self.regions()) {
+                (Fork::Region { seen, .. }, Some(regions)) => {
+                    regions.last_unseen_removal(self.hash(key), seen)
+                }
+                (Fork::Unknown, _) => 0,
+                _ => self.settings.arrived_version,
+            });
+        }
+
+        reply.array(4);
+        reply.bulk(format!("{}/{}", hex::encode(self.meta.cluster_id), self.shard()).as_bytes());
+        for version in [self.version_at(fork), written, self.databases[db].flushed_version] {
+            reply.int(version as i64);
+        }
+    }
+
+    /// A version up to which the lost writes have seen all changes of this log. It is 0 if nothing is known.
+    fn version_at(&self, fork: &Fork) -> u64 {
+        match (fork, self.regions()) {
+            (Fork::Region { group, seen }, Some(regions)) if *group == regions.core.group => {
+                regions.version_before_unseen(seen)
+            }
+            (Fork::Timeline { cluster, term, version }, _)
+                if *cluster == self.meta.cluster_id && self.shard() == 0 =>
+            {
+                // A restore or another takeover may have gone further back, and has then repeated versions.
+                let later_forks = self.deletions.forks.range(term.saturating_add(1)..);
+                let shared = later_forks.map(|(_, version)| *version).fold(*version, u64::min);
+                if shared <= self.version() { shared } else { 0 }
+            }
+            _ => 0,
+        }
     }
 }

@@ -36,7 +36,7 @@ impl Retries {
         self.unasked.extend(write.request.map(|id| Request { number, id, keys: keys.collect() }));
     }
 
-    /// If an answer is missing, or a retry comes later, the script of the request still skips it.
+    /// If a retry comes later, the script of the request still skips it.
     pub(super) fn ask(&mut self, cluster: &mut dyn Connection) -> io::Result<()> {
         let query = |request: &Request| {
             let [session, n, hash] = request.id.map(|number| number.to_string().into_bytes());
@@ -50,8 +50,8 @@ impl Retries {
                         self.numbers.insert(request.number);
                         self.by_key.extend(request.keys.iter().map(|key| (key.clone(), request.number)));
                     }
-                    Some(-1) => _ = self.unknown.insert(request.number),
-                    _ => {}
+                    Some(0) => {}
+                    _ => _ = self.unknown.insert(request.number),
                 }
             }
         }

@@ -21,7 +21,7 @@ use crate::command::{Region, named};
 use crate::lost_writes::Commands;
 use crate::psync::documents::slices;
 use crate::state::contents::take_whole;
-use crate::state::footprint::{EarlierTtl, Footprint, Source};
+use crate::state::footprint::{EarlierTtl, Footprint, Fork, Source};
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::regions::Buffers;
 use crate::state::regions::changeset::{Changeset, from_bytes, parse_body};
@@ -66,6 +66,7 @@ pub struct VoidWrites {
     bases: Bases,
     /// That of the last changeset.
     source: Option<Source>,
+    fork: Fork,
 }
 
 /// What the void effects have done to a key.
@@ -131,6 +132,12 @@ impl VoidWrites {
         let fork = self.source.map_or(changeset.checksum(), |source| source.fork);
         self.source = Some(Source { fork, position: (0, changeset.number()) });
 
+        if let Some(regions) =
+            keyspace.regions().filter(|_| self.fork == Fork::Unknown && header.closed_ms >= since_ms)
+        {
+            self.fork = Fork::Region { group: regions.core.group, seen: header.seen.clone() };
+        }
+
         let origin = Arc::default();
         let mut grouping = Grouping::new(behaviour(changeset.level()).notes_reads);
         for (db, key, time_ms, bytes) in effects {
@@ -148,6 +155,7 @@ impl VoidWrites {
                     } else if effect.op().is_whole() {
                         write.earlier_ttls.entry(at.clone()).or_insert(None);
                     }
+                    write.netted_keys.extend((effect.op() == Op::MemberTtl).then(|| at.clone()));
                     write.has_decided |= effect.is_conditional() && !effect.op().is_whole();
                     write
                         .lines
@@ -191,6 +199,7 @@ impl VoidWrites {
     fn annotate(&self, keyspace: &Keyspace, (mut footprint, commands): (Footprint, Commands)) -> Commands {
         self.bases.complete(keyspace, &mut footprint);
         footprint.source = self.source;
+        footprint.fork = self.fork.clone();
         footprint.annotate(commands)
     }
 
@@ -296,12 +305,16 @@ impl VoidWrites {
             Some(vec![encoded(*db, &restore_if_expired(keyspace, *db, key, changed.old_ms)?)])
         });
 
-        let annotated = restores.chain(queues).map(|commands| {
-            let mut footprint = Footprint::of_encoded(&commands);
-            footprint.mark_net_change();
-            footprint.needs.extend(footprint.keys.keys().filter_map(|at| guarded.get(at)));
-            self.annotate(keyspace, (footprint, commands))
-        });
+        let annotated = restores.map(|it| (it, true)).chain(queues.into_iter().map(|it| (it, false))).map(
+            |(commands, is_restore)| {
+                let mut footprint = Footprint::of_encoded(&commands);
+                footprint.mark_net_change();
+                // The key may be missing because a client has deleted it.
+                footprint.keys.values_mut().for_each(|key| key.is_checked |= is_restore);
+                footprint.needs.extend(footprint.keys.keys().filter_map(|at| guarded.get(at)));
+                self.annotate(keyspace, (footprint, commands))
+            },
+        );
         annotated.collect()
     }
 }

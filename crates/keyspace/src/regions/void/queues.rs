@@ -42,10 +42,10 @@ impl VoidQueues {
             });
     }
 
-    /// Makes the net change of a queue wait for a write that has changed its jobs depending on another key.
+    /// Makes the net change of a queue wait for a write that has changed its jobs depending on a key.
     pub(super) fn note_guarded(&mut self, write: &mut VoidWrite) {
         for at in &write.queues {
-            if !write.lines.is_empty() || (write.has_decided && write.keys.iter().any(|other| other != at)) {
+            if !write.lines.is_empty() || write.has_read {
                 let next = self.guarded.len();
                 write.additions.push(*self.guarded.entry(at.clone()).or_insert(next));
             }

@@ -12,8 +12,8 @@ use super::scripts::{Write, as_request};
 use crate::lost_writes::Commands;
 use crate::psync::documents::slices;
 use crate::state::deferred_effects::DbKey;
-use crate::state::footprint::{EarlierTtl, Footprint};
-use crate::state::regions::note::Executed;
+use crate::state::footprint::{EarlierTtl, Footprint, Hazard};
+use crate::state::regions::note::{Executed, NOTE_DB};
 
 /// One write, while it is collected.
 #[derive(Default)]
@@ -23,6 +23,10 @@ pub(super) struct VoidWrite {
     pub(super) keys: Vec<DbKey>,
     /// It is more than plain additions, so it depends on all its keys.
     pub(super) has_decided: bool,
+    /// It is a script, or has read a key.
+    pub(super) has_read: bool,
+    pub(super) netted_keys: BTreeSet<DbKey>,
+    has_unnamed_reads: bool,
     /// The queues in which it has added jobs or used QJOB, and the numbers by which their net changes need it.
     pub(super) queues: BTreeSet<DbKey>,
     pub(super) additions: Vec<usize>,
@@ -106,6 +110,7 @@ impl Grouping {
                 whole.lines.append(&mut part.lines);
                 whole.keys.append(&mut part.keys);
                 whole.queues.extend(part.queues);
+                whole.netted_keys.extend(part.netted_keys);
                 for (at, ttl) in part.earlier_ttls {
                     whole.earlier_ttls.entry(at).or_insert(ttl);
                 }
@@ -113,7 +118,14 @@ impl Grouping {
                 whole.effects += part.effects;
             } else {
                 part.has_decided |= reads.is_some();
-                part.keys.extend_from_slice(reads.unwrap_or_default());
+                part.has_read = reads.is_some();
+                for at in reads.unwrap_or_default() {
+                    if at.0 == NOTE_DB {
+                        part.has_unnamed_reads = true;
+                    } else {
+                        part.keys.push(at.clone());
+                    }
+                }
                 self.writes.push(part);
             }
         }
@@ -124,7 +136,13 @@ impl VoidWrite {
     /// Its footprint without bases, and its commands.
     pub(super) fn finish(self) -> (Footprint, Commands) {
         let earlier_ttls = self.earlier_ttls.into_iter().filter_map(|(at, ttl)| Some((at, ttl?))).collect();
-        let mut footprint = Footprint { additions: self.additions, earlier_ttls, ..Footprint::default() };
+        let mut footprint = Footprint {
+            additions: self.additions,
+            earlier_ttls,
+            netted_keys: self.netted_keys,
+            ..Footprint::default()
+        };
+        footprint.hazards.extend(self.has_unnamed_reads.then_some(Hazard::UnnamedReads));
         for (mut db, line) in self.lines.iter().map(|(db, line)| (*db, line)) {
             footprint.add(&mut db, &slices(line));
         }

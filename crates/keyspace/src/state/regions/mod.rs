@@ -11,12 +11,14 @@
 //! | `history`, `marks` | base values with their unfolded effects; folded writes that may still lose |
 //! | `judge` | the conflicts of one effect |
 //! | `bases` | the memory of large base values |
+//! | `arrivals` | the keyspace versions at which changesets took effect |
 //! | `conflicts` | the writes that have lost |
 //! | `recorder` | the old values of the keys that a command changes |
 //! | `snapshot` | serialization |
 //!
 //! The types that derive `Serialize` are stored and sent as postcard. A change of their fields needs a new cluster version.
 
+mod arrivals;
 pub(crate) mod bases;
 pub(crate) mod changeset;
 pub(crate) mod conflicts;
@@ -42,6 +44,7 @@ use quorate_data::encodings::EncodingRules;
 use quorate_inject::{Bug, is_injected};
 use serde::{Deserialize, Serialize};
 
+use arrivals::Arrivals;
 use bases::Bases;
 use changeset::{Changeset, Vector};
 use conflicts::Conflicts;
@@ -79,6 +82,7 @@ pub struct Regions {
     /// The size of the changesets that commands of the current entry have closed.
     pub(crate) closed_bytes: usize,
     pub(crate) bases: Bases,
+    pub(crate) arrivals: Arrivals,
     /// The merge states that the current entry has dropped; not replicated.
     pub(crate) discarded: Vec<MergeState>,
     /// The live histories and the checkpoint at the end of the membership, for the lost-writes file; not replicated.

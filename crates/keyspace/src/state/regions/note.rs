@@ -37,7 +37,7 @@ pub(crate) enum Note {
     /// This many effects before it are those of one command, script or transaction that has written a JSON document.
     Transaction(usize),
     /// From cluster version 9 on, the same for any command, script or transaction. If it has decided on data, `reads` has the keys that
-    /// it has used and not written.
+    /// it has used and not written. A key in [`NOTE_DB`] stands for keys that it has read without naming them.
     Write { effects: usize, reads: Option<Vec<DbKey>> },
 }
 

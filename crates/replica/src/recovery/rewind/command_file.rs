@@ -5,14 +5,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_env::{Disk, Op};
-use quorate_keyspace::lost_writes::{Commands, is_annotation};
+use quorate_keyspace::lost_writes::{Commands, fits_transaction, is_annotation};
 use quorate_resp::encode_command;
 
 /// How much is written at once.
 const BUFFER_BYTES: usize = 1 << 20;
-/// Larger effects are not made a transaction, because a node limits the size of one.
-const TRANSACTION_BYTES_MAX: usize = 256 << 20;
-const TRANSACTION_COMMANDS_MAX: usize = 500_000;
 
 pub(in crate::recovery) struct CommandFile<'a> {
     disk: &'a dyn Disk,
@@ -45,9 +42,7 @@ impl<'a> CommandFile<'a> {
             if is_annotation(&commands[0].1) {
                 self.buffer.extend(commands.remove(0).1);
             }
-            let is_transaction = (in_transactions || commands.len() > 1)
-                && commands.len() <= TRANSACTION_COMMANDS_MAX
-                && commands.iter().map(|(_, bytes)| bytes.len()).sum::<usize>() <= TRANSACTION_BYTES_MAX;
+            let is_transaction = (in_transactions || commands.len() > 1) && fits_transaction(&commands);
             self.writes += 1;
             self.select(commands[0].0);
             if is_transaction {

@@ -11,6 +11,8 @@ use quorate_keyspace::lost_writes::Footprint;
 use quorate_resp::{Decoder, Limits};
 use xxhash_rust::xxh3::Xxh3;
 
+/// A larger write is a single command that may not fit into a transaction.
+pub(super) const TRANSACTION_BYTES_MAX: usize = 500 << 20;
 const READ_BYTES: usize = 64 << 10;
 /// How much of a write is printed. The alternate format has all words.
 const SHOWN_WORDS: usize = 40;
@@ -133,6 +135,9 @@ impl<'a> Writes<'a> {
             if !in_transaction {
                 let db = str::from_utf8(&write.db)?.parse().context("SELECT names no database")?;
                 write.footprint = annotation.unwrap_or_else(|| Footprint::infer(db, &write.commands));
+                if write.bytes > TRANSACTION_BYTES_MAX {
+                    write.footprint.mark_oversized();
+                }
                 self.count += 1;
                 return Ok(Some(write));
             }

@@ -8,10 +8,8 @@ use quorate_keyspace::lost_writes::replay::{Connection, Decision, Plan, Planner}
 use quorate_keyspace::lost_writes::{PROGRESS_KEY, replays_request};
 use quorate_resp::Value;
 
-use super::file::{Line, Write};
+use super::file::{Line, TRANSACTION_BYTES_MAX, Write};
 
-/// A larger write is a single command that may not fit into a transaction.
-const TRANSACTION_BYTES_MAX: usize = 500 << 20;
 /// How often a transaction is sent if it is aborted although no key is found changed.
 const ATTEMPTS_MAX: usize = 20;
 

@@ -1,0 +1,89 @@
+//! When a missing key was last written, so that a replay of lost writes does not undo its deletion (R196). Not replicated state.
+//!
+//! The WATCH versions give an upper bound, but keys share their buckets, so a busy cluster soon raises all of them. From a fork on, a node
+//! therefore keeps the buckets as they were, and lists each later deletion. A node without such a list starts one when a replay first asks.
+
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+
+use quorate_inject::{Bug, is_injected};
+
+use super::database::WatchVersions;
+use super::keyspace::Keyspace;
+
+/// A list with more keys is dropped. It then has about 20 MiB.
+const KEYS_MAX: usize = 500_000;
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct Deletions {
+    list: OnceLock<Box<List>>,
+    /// The keyspace version before each fork that this node has applied, by the first term of its timeline.
+    pub(crate) forks: BTreeMap<u64, u64>,
+}
+
+#[derive(Debug)]
+struct List {
+    start_version: u64,
+    /// The WATCH versions of each database at the start.
+    earlier: Vec<WatchVersions>,
+    /// By database and hash.
+    versions: BTreeMap<(usize, u64), u64>,
+}
+
+impl Deletions {
+    /// Notes that a key is gone. For an expired key, `version` is that of its last write.
+    #[inline]
+    pub(super) fn note(&mut self, db: usize, hash: u64, version: u64) {
+        if self.list.get_mut().is_some() {
+            self.add(db, hash, version);
+        }
+    }
+
+    #[cold]
+    fn add(&mut self, db: usize, hash: u64, version: u64) {
+        let Some(list) = self.list.get_mut() else { return };
+        let last = list.versions.entry((db, hash)).or_default();
+        *last = version.max(*last);
+
+        if list.versions.len() > KEYS_MAX {
+            self.list.take();
+        }
+    }
+}
+
+impl Keyspace {
+    fn deletion_list(&self) -> &List {
+        self.deletions.list.get_or_init(|| {
+            Box::new(List {
+                start_version: self.meta.version,
+                earlier: self.databases.iter().map(|database| database.watch_versions.clone()).collect(),
+                versions: BTreeMap::new(),
+            })
+        })
+    }
+
+    /// Starts a new list, because writes may just have been lost.
+    pub(crate) fn list_deletions(&mut self) {
+        self.deletions.list.take();
+        self.deletion_list();
+    }
+
+    /// An upper bound on the version of a key's last write. The key may have been flushed later, or may have migrated.
+    pub(crate) fn last_write_of(&self, db: usize, key: &[u8]) -> u64 {
+        let list = self.deletion_list();
+        let database = &self.databases[db];
+        let hash = self.hash(key);
+
+        let version = match (database.table.get(hash, key), list.earlier.get(db)) {
+            (Some(record), _) => record.version(),
+            _ if is_injected(Bug::ReplayMissesDeletions) => 0,
+            // A flush lists no keys, but the buckets have their creation.
+            (None, Some(earlier)) if database.flushed_version <= list.start_version => {
+                list.versions.get(&(db, hash)).copied().unwrap_or_else(|| earlier.last(hash))
+            }
+            (None, _) => database.watch_versions.last(hash),
+        };
+        version.max(database.swapped_version)
+    }
+}
