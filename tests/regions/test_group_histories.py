@@ -204,7 +204,10 @@ def test_a_region_learns_of_its_removal_from_one_that_has_joined_since(region):
     start(west)
     eventually(lambda: "west was removed, but still accepts writes" in warnings(north), "north warns", timeout=60)
     rejoin(west, north)
-    replay(west, north)
+    # Its first copy does not show which keys the group had deleted before.
+    command = ("replay", west.folder, "--addr", at(north))
+    assert "may have changed" in run(*command)[1]
+    assert run(*command, "--overwrite", 1)[0] == 0
     assert north.call("GET", "void") == b"1"
 
 

@@ -104,6 +104,8 @@ pub struct Behaviour {
     pub notes_reads: bool,
     /// WATCH of a reserved key name covers a user, a setting, a library or an index, for the replay of lost writes.
     pub watches_definitions: bool,
+    /// A snapshot has the keyspace versions of forks and of changesets, for the replay of lost writes.
+    pub saves_fork_versions: bool,
     /// Jobs have UIDs, task names, their own limits and traces. Claims can be repeated and started, results stay for dependents, and
     /// transactions can roll back.
     pub identifies_jobs: bool,
@@ -163,6 +165,7 @@ impl Behaviour {
             evaluates_conditions: level >= 9,
             notes_reads: level >= 9,
             watches_definitions: level >= 9,
+            saves_fork_versions: level >= 9,
             identifies_jobs: eight,
             has_module_types: eight,
             has_search: eight,

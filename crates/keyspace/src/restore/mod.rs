@@ -32,6 +32,8 @@ use crate::state::key::Key;
 use crate::state::keyspace::{GatewayCursor, Keyspace, Meta};
 use crate::state::once_sessions::OnceResult;
 use crate::state::regions;
+use crate::state::regions::arrivals::Arrivals;
+use crate::state::regions::changeset::from_bytes;
 use crate::state::search_indexes::Catalog;
 use crate::state::snapshot::{SNAPSHOT_FORMAT, frame};
 use crate::state::table::{Record, VERSION_MAX};
@@ -77,6 +79,7 @@ pub struct Restore {
     keyspace: Option<Keyspace>,
     /// The record whose value is arriving.
     large: Option<LargeValue>,
+    arrivals: Option<Arrivals>,
     regions: Option<Box<regions::snapshot::Reader>>,
     checksum: Xxh3,
     records: u64,
@@ -130,6 +133,7 @@ impl Restore {
             pending: Vec::new(),
             keyspace: None,
             large: None,
+            arrivals: None,
             regions: None,
             checksum: Xxh3::new(),
             records: 0,
@@ -252,6 +256,7 @@ impl Restore {
             (frame::USERS, None) => take_users(Arc::make_mut(&mut keyspace.meta.users), body)?,
             (frame::SEARCH_INDEXES, None) => take_search_indexes(keyspace, body)?,
             (frame::WATCH_VERSIONS, None) => take_watch_versions(keyspace, body)?,
+            (frame::FORK_VERSIONS, None) => (keyspace.deletions.forks, self.arrivals) = from_bytes(body)?,
             (frame::SCRIPT, None) => take_script(keyspace, body)?,
             (frame::LIBRARY, None) => {
                 let (name, library) = take_library(body)?;
@@ -285,6 +290,11 @@ impl Restore {
                 let level = keyspace.level();
                 keyspace.observers.regions =
                     self.regions.take().map(|reader| reader.finish(level)).transpose()?;
+                if let Some((regions, arrivals)) =
+                    keyspace.observers.regions.as_mut().zip(self.arrivals.take())
+                {
+                    regions.arrivals = arrivals;
+                }
                 keyspace.suspend_locked_expiries();
                 keyspace.update_timers();
                 self.ended = true;

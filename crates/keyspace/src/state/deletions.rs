@@ -1,4 +1,4 @@
-//! When a missing key was last written, so that a replay of lost writes does not undo its deletion (R196). Not replicated state.
+//! When a missing key was last written, so that a replay of lost writes does not undo its deletion (R196). Apply does not depend on it.
 //!
 //! The WATCH versions give an upper bound, but keys share their buckets, so a busy cluster soon raises all of them. From a fork on, a node
 //! therefore keeps the buckets as they were, and lists each later deletion. A node without such a list starts one when a replay first asks.
@@ -18,7 +18,7 @@ const KEYS_MAX: usize = 500_000;
 #[derive(Debug, Default)]
 pub(crate) struct Deletions {
     list: OnceLock<Box<List>>,
-    /// The keyspace version before each fork that this node has applied, by the first term of its timeline.
+    /// The keyspace version before each fork, by the first term of its timeline. A snapshot below cluster version 9 lacks them.
     pub(crate) forks: BTreeMap<u64, u64>,
 }
 

@@ -17,6 +17,7 @@
 //! | [`frame::TOKEN`] | last fencing token, end of the grace period, term of the last timestamp |
 //! | [`frame::ONCE`] | a ONCE session, or one of its stored results |
 //! | [`frame::FORK_RETRIES`] | the ONCE requests that followed a fork |
+//! | [`frame::FORK_VERSIONS`] | the keyspace versions of forks and of changesets; see `deletions` and `regions::arrivals` |
 //! | [`frame::LEASE`] | database, token, expiry time, key and optional owner of a cache lease |
 //! | [`frame::TXN_LOCKS`] | a lock, commit record, abort record or reservation of a cross-shard transaction; see `txn_locks` |
 //! | [`frame::REGIONS`] | the next bytes of the state of an active-active region; see `regions::snapshot` |
@@ -98,8 +99,11 @@ pub(crate) mod frame {
     pub(crate) const FORK_RETRIES: u8 = 19;
     /// The definitions of the search indexes. Only from cluster version 8 on.
     pub(crate) const SEARCH_INDEXES: u8 = 20;
+    /// The keyspace versions of forks and of changesets, as postcard. From cluster version 9 on. The content digest omits them, because
+    /// nodes know different parts of the time before that version.
+    pub(crate) const FORK_VERSIONS: u8 = 21;
     /// The highest kind.
-    pub(crate) const LAST: u8 = SEARCH_INDEXES;
+    pub(crate) const LAST: u8 = FORK_VERSIONS;
 }
 
 /// A snapshot being written.
@@ -129,6 +133,7 @@ impl Snapshot {
     pub(crate) fn new(keyspace: &Keyspace) -> Self {
         let mut rest = VecDeque::new();
         put_rest(keyspace, &keyspace.meta, &mut |frame| rest.push_back(frame.to_vec()));
+        rest.extend(fork_versions_frame(keyspace));
         let databases = keyspace.databases.iter().enumerate();
         let watch_versions =
             databases.map(|(db, database)| (db, database.watch_versions.clone(), 0)).collect();
@@ -319,6 +324,18 @@ pub(crate) fn put_rest(keyspace: &Keyspace, meta: &Meta, emit: &mut impl FnMut(&
         put_library(&mut body, name, library);
         put(frame::LIBRARY, &mut body);
     }
+}
+
+fn fork_versions_frame(keyspace: &Keyspace) -> Option<Vec<u8>> {
+    let forks = &keyspace.deletions.forks;
+    let arrivals = keyspace.observers.regions.as_ref().map(|regions| &regions.arrivals);
+    if !keyspace.level().saves_fork_versions || (forks.is_empty() && arrivals.is_none()) {
+        return None;
+    }
+
+    let mut out = Vec::new();
+    put_frame(&mut out, frame::FORK_VERSIONS, &regions::changeset::to_bytes(&(forks, arrivals)));
+    Some(out)
 }
 
 /// Appends frame `number` of a database's WATCH versions, unless it is all zeros. Returns false past the last frame.

@@ -128,6 +128,7 @@ fn a_cluster_that_was_restored_to_before_the_fork_repeats_no_version() {
     apply(&mut fork.target, START_MS, 0, &["INCR", "n"]);
     fork.target.apply_blank(2, FORK_TERMS);
     run(&mut fork, "SET k 1; DEL k; INCR n; INCR n");
+    restart(&mut fork.target);
     assert!(reported(&file, &mut fork).contains("may have changed"));
 }
 
@@ -149,6 +150,7 @@ fn the_writes_of_any_region_during_a_long_partition_count() {
         }
 
         let file = take_over_from_east(&mut group);
+        restart(&mut group.regions[WEST].leader.keyspace);
         assert_eq!(replay_file(&file, &mut group, &[false]).len(), 2);
         assert_eq!(group.run(WEST, "EXISTS gone; MGET same other new"), r#"[0, ["1", "2", "2"]]"#);
     }

@@ -1,35 +1,41 @@
-//! The keyspace versions at which changesets took effect in this region. Not replicated state.
+//! The keyspace versions at which changesets took effect in this region. Apply does not depend on them.
 //!
 //! A void write names the changesets that its region had applied. A key that has not changed since the first of the others is as that write
-//! has found it (R196). All versions here are lower bounds, and 0 stands for the time before this node loaded its snapshot.
+//! has found it (R196). All versions here are lower bounds, and 0 stands for the time before the first copy, or before a
+//! snapshot below cluster version 9.
 
 use std::collections::BTreeMap;
 
 use quorate_inject::{Bug, is_injected};
+use serde::{Deserialize, Serialize};
 
 use super::Regions;
 use super::changeset::{Changeset, Vector, number_in};
 use super::table::RegionId;
-use crate::state::database::WatchVersions;
 
 /// This many changesets keep their own versions after the last one that each region has confirmed, and at the end.
 const EXACT_CHANGESETS: usize = 64;
 
 /// See the module.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Arrivals {
     /// The version after the last exchange.
     pub(crate) exchanged_version: u64,
     runs: BTreeMap<RegionId, Vec<Run>>,
-    /// The removals by other regions. A key that one of them creates and deletes may never get into this region's table.
-    removals: WatchVersions,
+    /// The last removal by another region in each bucket. A key that it creates and deletes may never get into this region's table.
+    removals: BTreeMap<u16, u64>,
 }
 
 /// The changesets after those of the previous run.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 struct Run {
     last_number: u64,
     version_before: u64,
+}
+
+/// The low bits of a hash are always zero.
+fn bucket(hash: u64) -> u16 {
+    (hash >> 48) as u16
 }
 
 /// The position of the first run that has a changeset after `seen`.
@@ -83,7 +89,7 @@ impl Regions {
     /// Notes an effect of a changeset that may delete its key.
     pub(crate) fn note_removal(&mut self, hash: u64) {
         if self.has_third_region() {
-            self.arrivals.removals.record(hash, self.arrivals.exchanged_version + 1);
+            self.arrivals.removals.insert(bucket(hash), self.arrivals.exchanged_version + 1);
         }
     }
 
@@ -109,7 +115,7 @@ impl Regions {
         let others = self.live.progress.peers.keys().filter(|region| **region != self.core.me);
         match others.filter_map(|region| self.version_before_unseen_of(*region, seen)).min() {
             Some(0) if self.has_third_region() => self.arrivals.exchanged_version + 1,
-            Some(_) => self.arrivals.removals.last(hash),
+            Some(_) => self.arrivals.removals.get(&bucket(hash)).copied().unwrap_or(0),
             None => 0,
         }
     }

@@ -18,7 +18,7 @@
 //!
 //! The types that derive `Serialize` are stored and sent as postcard. A change of their fields needs a new cluster version.
 
-mod arrivals;
+pub(crate) mod arrivals;
 pub(crate) mod bases;
 pub(crate) mod changeset;
 pub(crate) mod conflicts;
