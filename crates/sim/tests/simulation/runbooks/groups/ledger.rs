@@ -1,11 +1,12 @@
 //! The workload and its checkers. Each write increments its own field of a shared or a homed hash, so the field must end as 1.
 //!
 //! Only a disaster that destroys data excuses a missing write, and only one that the destroyed region had executed and no other had
-//! confirmed. The lost-writes files are replayed, so a takeover alone excuses nothing.
+//! confirmed. The lost-writes files are replayed, so a takeover alone excuses nothing but the writes that the replay lists as withheld.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use quorate_keyspace::lost_writes::Words;
 use quorate_resp::Value;
 use quorate_sim::SimClient;
 use quorate_sim::checkers::{Promise, Violation};
@@ -56,6 +57,8 @@ pub(super) struct Ledger {
     writes: Vec<Write>,
     /// ONCE requests with an unknown outcome. Any client of any region retries them.
     retries: Vec<usize>,
+    /// The writes that a replay has left to the operator.
+    withheld: BTreeSet<usize>,
     confirmed_locks: BTreeMap<u64, usize>,
     /// All regions had all writes that were acknowledged before this time.
     healed: Duration,
@@ -72,6 +75,15 @@ impl Ledger {
         self.writes
             .iter_mut()
             .for_each(|write| write.is_confirmed |= write.acknowledged.is_some_and(|at| at < before));
+    }
+
+    /// Records the increments in the commands of a withheld write. They may be the arguments of a script.
+    pub(super) fn withhold(&mut self, commands: &[Words]) {
+        for words in commands.iter().flat_map(|line| line.windows(3)) {
+            if words[0].eq_ignore_ascii_case(b"HINCRBY") {
+                self.withheld.insert(String::from_utf8_lossy(&words[2]).parse().expect("a field is an ID"));
+            }
+        }
     }
 
     /// Called when a region loses data.
@@ -231,6 +243,7 @@ impl Operator {
         }
         let fault = |(id, write): (usize, &Write)| {
             let what = match counts.get(&id) {
+                None if self.ledger.withheld.contains(&id) => return None,
                 None if write.acknowledged.is_some() && !write.may_be_lost => "has vanished",
                 Some(_) if write.is_refused => "was refused, and is applied",
                 Some(2..) if !write.may_repeat => "is applied twice",

@@ -1,10 +1,12 @@
 //! A simulated operator of two to four active-active regions, who runs the runbooks while clients write in all regions.
 //!
 //! - `procedures`: the runbooks, and the faults between them.
+//! - `replay`: the replay of a lost-writes file.
 //! - `ledger`: the workload, and the checkers of its writes.
 
 mod ledger;
 mod procedures;
+mod replay;
 
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use quorate_cluster::BootstrapMode;
 use quorate_replica::Secret;
 use quorate_resp::Value;
 use quorate_sim::checkers::{Promise, Violation};
-use quorate_sim::{CommandLine, NodeId, Options, SimHost, World};
+use quorate_sim::{CommandLine, NodeId, Options, SimClient, SimHost, World};
 
 use super::{CONFIG, MS, SECOND, STEP, TICK};
 use ledger::{Client, Ledger};
@@ -22,6 +24,9 @@ const NAMES: [&str; 4] = ["east", "west", "north", "south"];
 const SECRETS: [&str; 2] = ["the first secret of the regions", "the second secret of the regions"];
 /// How long the operator repeats a command.
 const PATIENCE: Duration = Duration::from_secs(60);
+/// A run must acknowledge more writes than this, within `PROCEDURES_MAX` procedures.
+const WRITES_FLOOR: usize = 50;
+const PROCEDURES_MAX: u8 = 8;
 
 struct Host {
     sim: SimHost,
@@ -179,6 +184,11 @@ impl Operator {
     /// Sends a pipeline to a node, and returns the replies that arrive.
     fn pipeline(&mut self, r: usize, n: usize, lines: &[Vec<Vec<u8>>]) -> Vec<Value> {
         let mut client = self.regions[r].hosts[n].sim.connect(&mut self.world, self.office);
+        self.exchange(&mut client, lines)
+    }
+
+    /// Sends a pipeline on an open connection, and returns the replies that arrive.
+    fn exchange(&mut self, client: &mut SimClient, lines: &[Vec<Vec<u8>>]) -> Vec<Value> {
         lines.iter().for_each(|line| client.send(&Vec::from_iter(line.iter().map(Vec::as_slice))));
         let (mut replies, end) = (Vec::new(), self.world.now() + 30 * SECOND);
         while client.in_flight() > 0 && client.ended().is_none() && self.world.now() < end {
@@ -275,14 +285,19 @@ pub(crate) fn run(seed: u64) -> (Duration, usize) {
     super::super::log_if_asked();
     let layouts: [&[usize]; 6] = [&[1, 1], &[3, 1], &[1, 1, 1], &[1, 3], &[1, 3, 1], &[1, 1, 1, 1]];
     let mut operator = Operator::new(seed, layouts[seed as usize % layouts.len()]);
-    for _ in 0..operator.rng.u8(3..=5) {
-        if !operator.has_failed() {
-            operator.run_procedure();
+    let planned = operator.rng.u8(3..=5);
+    for done in 0..PROCEDURES_MAX {
+        // Clients wait during an outage, so a few short procedures may leave them too little time.
+        let is_complete = done >= planned && operator.ledger.acknowledged() > WRITES_FLOOR;
+        if is_complete || operator.has_failed() {
+            break;
         }
+        operator.run_procedure();
     }
+
     let lines = Vec::from_iter(operator.finish().iter().map(|found| format!("seed {seed}: {found}")));
     assert!(lines.is_empty(), "{}", lines.join("\n"));
-    assert!(operator.ledger.acknowledged() > 50, "seed {seed} has too few writes");
+    assert!(operator.ledger.acknowledged() > WRITES_FLOOR, "seed {seed} has too few writes");
     (operator.world.now(), operator.ledger.acknowledged())
 }
 

@@ -6,7 +6,6 @@ use std::path::Path;
 use quorate_env::{Env, Op};
 use quorate_replica::recovery::point_in_time::{self, RecoverySource, RecoveryTarget};
 use quorate_replica::recovery::{restore, unsafe_recovery};
-use quorate_resp::{Decoder, Limits};
 use quorate_sim::checkers::Promise;
 
 use super::super::super::DATA;
@@ -80,23 +79,16 @@ impl Operator {
         self.regions[r].has_clients = false;
         let n = self.join(r);
         let disk = self.world.disk(self.machines(r)[n]);
+        let names = disk.list(DATA).into_iter().filter(|name| name.starts_with("lost-writes-"));
         let files =
-            Vec::from_iter(disk.list(DATA).into_iter().filter(|name| name.starts_with("lost-writes-")));
-        let (mut decoder, mut lines) = (Decoder::new(Limits::default()), Vec::new());
-        files
-            .iter()
-            .for_each(|name| decoder.feed(&disk.read(Path::new(DATA).join(name)).expect("it is listed")));
-        while let Some(line) = decoder.next().expect("the file is RESP") {
-            lines.push(Vec::from_iter(line.iter().map(|word| word.to_vec())));
-        }
+            Vec::from_iter(names.map(|name| disk.read(Path::new(DATA).join(name)).expect("it is listed")));
+
         self.share();
-        self.note(format!("{}> quorate replay {files:?}, {} commands", NAMES[self.home], lines.len()));
         self.repeat(self.home, "HLEN home:writes", |reply| reply.as_error().is_none());
-        let replies = self.pipeline(self.home, 0, &lines);
-        if replies.len() < lines.len() || replies.iter().any(|reply| format!("{reply:?}").contains("Error("))
-        {
-            self.report(Promise::Heals, format!("the replay fails: {replies:?}"));
+        if let Err(error) = files.iter().try_for_each(|file| self.replay(file)) {
+            self.report(Promise::Heals, format!("the replay fails: {error}"));
         }
+
         // Each node has saved its own file.
         for disk in Vec::from_iter(self.machines(r).into_iter().map(|machine| self.world.disk(machine))) {
             let files = disk.list(DATA).into_iter().filter(|name| name.starts_with("lost-writes-"));
