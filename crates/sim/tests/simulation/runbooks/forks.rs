@@ -183,13 +183,19 @@ impl Operator {
 
     /// After a restore of volumes: stops all nodes, continues from one data directory, and sets the others aside.
     pub(super) fn recover_restored_directory(&mut self) {
-        let Some(n) = self.pick(&self.hosts_where(|host| !host.is_retired && host.member.is_some())) else {
-            return;
-        };
+        let mut usable =
+            self.hosts_where(|host| !host.is_retired && !host.is_damaged && host.member.is_some());
+        usable.retain(|n| !self.read_disk(*n).is_empty());
+        let Some(n) = self.pick(&usable) else { return self.restore() };
         self.hosts_where(|host| !host.is_destroyed)
             .into_iter()
             .filter(|other| *other != n)
             .for_each(|other| self.destroy(other));
+        self.continue_from(n);
+    }
+
+    /// Starts a new timeline from the data directory of a host, whatever its history is.
+    pub(super) fn continue_from(&mut self, n: usize) {
         self.kill(n);
         self.wait(500..2000);
 

@@ -41,7 +41,8 @@ impl Operator {
             }
             healed = self.wait_until_healed();
         }
-        if healed.is_none() && self.history.is_reverting() {
+        if healed.is_none() && self.history.may_need_recovery() {
+            self.note(format!("the reverted cluster needs a recovery{}", self.describe()));
             self.recover_restored_directory();
             healed = self.wait_until_healed();
         }

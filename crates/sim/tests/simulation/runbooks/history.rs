@@ -55,6 +55,14 @@ impl fmt::Display for Write {
     }
 }
 
+/// A revert of volumes after which the cluster has not healed yet.
+struct Revert {
+    /// The writes that every reverted volume has.
+    kept: BTreeSet<WriteId>,
+    /// The timeline that must lose nothing, because its voters can outvote the copies.
+    intact: Option<TimelineId>,
+}
+
 #[derive(Default)]
 pub(super) struct History {
     pub(super) now: Duration,
@@ -74,8 +82,7 @@ pub(super) struct History {
     epochs: Vec<(Duration, TimelineId)>,
     /// When the last forced timeline appeared.
     last_forced: Duration,
-    /// During a revert: the writes that every reverted volume has.
-    kept_by_revert: Option<BTreeSet<WriteId>>,
+    revert: Option<Revert>,
     /// The writes that were found missing during a revert.
     abandoned: BTreeSet<WriteId>,
     confirmed: BTreeSet<WriteId>,
@@ -150,25 +157,55 @@ impl History {
         self.rivals.retain(|pair, _| !pair.contains(&host));
     }
 
-    /// Volumes were reverted, which may abandon all writes but these without starting a timeline.
-    pub(super) fn begin_revert(&mut self, kept: BTreeSet<WriteId>) {
-        self.kept_by_revert = Some(kept);
+    /// Volumes were reverted, which may abandon writes without starting a timeline. See [`Revert`] for the exceptions.
+    pub(super) fn begin_revert(&mut self, kept: BTreeSet<WriteId>, intact: Option<TimelineId>) {
+        self.revert = Some(Revert { kept, intact });
     }
 
-    /// The cluster has healed.
-    pub(super) fn end_revert(&mut self) {
-        // Only a new timeline skips the sessions of an abandoned history.
-        if self.kept_by_revert.take().is_some() {
-            self.sessions.clear();
+    /// The cluster has healed on this timeline, which may be that of a copy.
+    pub(super) fn end_revert(&mut self, timeline: TimelineId) {
+        let Some(revert) = self.revert.take() else { return };
+        if let Some(intact) = revert.intact.filter(|it| self.start_of(timeline) < self.start_of(*it)) {
+            self.report(Promise::NoLostAck, &format!("a copy on {timeline} has replaced the later {intact}"));
         }
+        self.begin_epoch(timeline);
+        // Only a new timeline skips the sessions of an abandoned history.
+        self.sessions.clear();
     }
 
-    pub(super) fn is_reverting(&self) -> bool {
-        self.kept_by_revert.is_some()
+    /// Whether a revert may have left no majority with one history.
+    pub(super) fn may_need_recovery(&self) -> bool {
+        self.revert.as_ref().is_some_and(|revert| revert.intact.is_none())
     }
 
-    fn may_be_abandoned(&self, id: WriteId) -> bool {
-        self.abandoned.contains(&id) || self.kept_by_revert.as_ref().is_some_and(|kept| !kept.contains(&id))
+    fn may_be_abandoned(&self, write: &Write) -> bool {
+        let is_at_risk =
+            |revert: &Revert| !revert.kept.contains(&write.id) && revert.intact != Some(write.timeline);
+        self.abandoned.contains(&write.id) || self.revert.as_ref().is_some_and(is_at_risk)
+    }
+
+    /// Checks that a node still has or lists the writes that it `had`, and that the healed cluster lacks.
+    pub(super) fn check_dropped(
+        &mut self,
+        host: usize,
+        had: &BTreeSet<WriteId>,
+        on_disk: &BTreeSet<WriteId>,
+    ) {
+        let is_missing_from = |later: Option<&Write>, write: &Write| {
+            later.is_some_and(|later| write.acknowledged <= later.sent && !later.follows(write))
+        };
+        // The bytes of a truncated entry stay in its segment, so they prove nothing if the node has served without it.
+        let is_dropped =
+            |write: &Write| !on_disk.contains(&write.id) || is_missing_from(self.latest(host), write);
+
+        let mut unlisted =
+            self.writes.iter().filter(|it| had.contains(&it.id) && !self.listed.contains(&it.id));
+        if let Some(write) = unlisted.find(|it| is_missing_from(self.writes.last(), it) && is_dropped(it)) {
+            self.report(
+                Promise::NoLostAck,
+                &format!("{} has dropped {write} without listing it", name(host)),
+            );
+        }
     }
 
     pub(super) fn confirm(&mut self, id: WriteId) {
@@ -180,7 +217,7 @@ impl History {
     }
 
     pub(super) fn record_session(&mut self, session: String) {
-        if let Some(session) = self.sessions.replace(session).filter(|_| !self.is_reverting()) {
+        if let Some(session) = self.sessions.replace(session).filter(|_| self.revert.is_none()) {
             self.report(Promise::TokensGrow, &format!("the ONCE session {session} was issued twice"));
         }
     }
@@ -210,7 +247,7 @@ impl History {
         }
         let is_lost = !write.follows(earlier);
         // `check_lost_writes` checks that no node has dropped it.
-        if is_lost && self.may_be_abandoned(earlier.id) {
+        if is_lost && self.may_be_abandoned(earlier) {
             self.abandoned.insert(earlier.id);
             return;
         }

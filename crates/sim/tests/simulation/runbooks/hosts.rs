@@ -212,6 +212,10 @@ impl Operator {
             if std::mem::replace(&mut host.timeline, timeline) != timeline {
                 self.history.observe(timeline);
                 self.note(format!("{} is node {id} on {timeline}", name(n)));
+                // A random time would rarely fall into a fork or a join. The founder gets its first copy once it has written.
+                if self.hosts.len() > 1 {
+                    self.copy_volumes(&self.active());
+                }
             }
             self.start_shipper(n);
         }
@@ -259,7 +263,13 @@ impl Operator {
             };
             let (id, retired) =
                 (host.member.unwrap_or_default().0, if host.is_retired { ", retired" } else { "" });
-            format!("\n  {} (node {id}, {}{retired}) on {}: {state}", name(n), host.region, host.timeline)
+            let warnings = host.sim.with_cluster(&self.world, Cluster::warnings).unwrap_or_default();
+            format!(
+                "\n  {} (node {id}, {}{retired}) on {}: {state} {warnings:?}",
+                name(n),
+                host.region,
+                host.timeline
+            )
         };
         self.hosts_where(|host| !host.is_destroyed).into_iter().map(line).collect()
     }

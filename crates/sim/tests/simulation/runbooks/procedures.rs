@@ -46,6 +46,7 @@ impl Operator {
             PROCEDURES.iter().flat_map(|procedure| std::iter::repeat_n(procedure, procedure.1[column]));
         let (title, _, steps) = self.rng.choice(Vec::from_iter(weighted)).expect("there are procedures");
         self.note(format!("--- {title}"));
+        self.copy_volumes(&self.active());
         self.faults.is_enabled = !self.one_in(3);
         if !self.is_healed && self.one_in(4) {
             // The nodes that an earlier procedure has left down return by themselves.

@@ -2,11 +2,13 @@
 
 use std::panic::catch_unwind;
 use std::path::Path;
+use std::rc::Rc;
 
 use quorate_env::Op;
 use quorate_inject::{Bug, inject};
 
 use super::history::WriteId;
+use super::volumes::{Risk, VolumeCopy};
 use super::{MS, Operator, SECOND};
 
 /// Asserts that a scenario passes, and that it fails with each of the bugs.
@@ -28,10 +30,12 @@ fn cluster(east: usize, west: usize, config: &[(&'static str, &'static str)]) ->
 }
 
 impl Operator {
+    fn last_copies(&self, hosts: &[usize]) -> Vec<(usize, Rc<VolumeCopy>)> {
+        hosts.iter().map(|n| (*n, self.hosts[*n].copies.last().expect("it has a copy").clone())).collect()
+    }
+
     fn revert_to_last_copies(&mut self, hosts: &[usize]) {
-        let copies = Vec::from_iter(
-            hosts.iter().map(|n| (*n, self.hosts[*n].copies.last().expect("it has a copy").clone())),
-        );
+        let copies = self.last_copies(hosts);
         copies.iter().for_each(|(n, copy)| self.revert(*n, copy));
         self.expect_loss(&copies);
     }
@@ -141,6 +145,7 @@ fn the_first_node_from_before_the_others_joined_stops_and_lists_its_writes() {
             it.restart(&[0]);
         }
         let present = it.next_write(0);
+        it.hosts[0].copies.truncate(1);
         it.revert_to_last_copies(&[0]);
         it.cut_off(&[0], true);
         it.start(0);
@@ -196,13 +201,18 @@ fn compacted_fork() -> (Operator, WriteId, WriteId) {
     let mut it = cluster(3, 0, &[("log-keep-size", "0"), ("follower-log-max", "1mb")]);
     let (abandoned, common) = abandon_last_node(&mut it, 0);
     it.run_for(8 * SECOND);
-    for _ in 0..2 {
-        let end = it.view(0).expect("it runs").last;
+
+    // The log is now longer than the abandoned one. Either node may lead later, so both must compact that far.
+    let end = it.view(0).expect("it runs").last;
+    let is_compacted = |it: &Operator| (0..2).all(|n| it.view(n).is_some_and(|view| view.purged > end));
+    let has_compacted = (0..8).any(|_| {
         it.call(0, &format!("SET large {}", "x".repeat(2 << 20)));
         it.events.clear();
         (0..2).for_each(|n| _ = it.call(n, "SAVE"));
-        it.run_until(5 * SECOND, |it| (0..2).all(|n| it.view(n).is_some_and(|view| view.purged > end)));
-    }
+        it.run_until(5 * SECOND, is_compacted)
+    });
+    assert!(has_compacted, "{}", it.describe());
+
     it.run_for(SECOND);
     (it, abandoned, common)
 }
@@ -328,4 +338,76 @@ fn a_recovery_continues_from_a_log_that_is_newer_than_its_identity() {
     assert!(it.hosts[0].is_superseded);
     it.recover_restored_directory();
     it.assert_has_write(0, write);
+}
+
+/// Copies these hosts of a cluster, forks it, and reverts them. The new timeline must lose nothing.
+fn revert_across(mut it: Operator, hosts: &[usize], fork: fn(&mut Operator)) {
+    it.copy_volumes(hosts);
+    let copies = it.last_copies(hosts);
+    fork(&mut it);
+    it.is_healed = false;
+    it.heal();
+    it.run_for(3 * SECOND);
+
+    assert_eq!(it.risk_of(&copies), Risk::OtherTimelines);
+    it.revert_and_heal(&copies, Risk::OtherTimelines);
+    it.check_final_state();
+    assert_eq!(it.history.violations, []);
+}
+
+#[test]
+fn a_region_from_before_a_takeover_does_not_displace_the_new_primary() {
+    revert_across(cluster(3, 1, &[]), &[0, 1, 2], |it| {
+        (0..3).for_each(|n| it.kill(n));
+        it.run_for(2 * SECOND);
+        it.call(3, "QUORATE REGION TAKEOVER east").expect("east is down");
+    });
+}
+
+#[test]
+fn a_majority_from_before_a_recovery_is_fenced_again() {
+    let scenario = || {
+        revert_across(cluster(3, 0, &[]), &[1, 2], |it| {
+            // The injected bug is to affect only the copies.
+            (1..3).for_each(|n| it.lose_disk(n));
+            (1..3).for_each(|n| it.hosts[n].is_retired = true);
+            it.run_for(2 * SECOND);
+            it.call(0, "QUORATE RECOVER ACCEPT-LOSS 2 3").expect("the majority is down");
+        });
+    };
+    prove(scenario, &[Bug::RecoveryFencesNobody]);
+}
+
+#[test]
+fn a_stopped_node_stops_without_being_told_again() {
+    let scenario = || {
+        let mut it = cluster(3, 0, &[]);
+        it.copy_volumes(&[1]);
+        it.restart(&[1]);
+        it.next_write(1);
+        it.run_for(SECOND);
+        it.revert_to_last_copies(&[1]);
+        it.start(1);
+        assert!(it.run_until(10 * SECOND, |it| it.hosts[1].is_superseded));
+
+        it.hosts[1].is_retired = true;
+        it.check_stopped_nodes();
+        assert_eq!(it.history.violations, []);
+    };
+    prove(scenario, &[Bug::RestartForgetsRefusal]);
+}
+
+#[test]
+fn a_node_that_is_set_aside_has_dropped_no_write() {
+    let scenario = || {
+        let mut it = cluster(3, 0, &[]);
+        abandon_last_node(&mut it, 0);
+        it.start(2);
+        it.run_for(5 * SECOND);
+        it.destroy(2);
+
+        it.check_kept_writes();
+        assert_eq!(it.history.violations, []);
+    };
+    prove(scenario, &[Bug::CommitIndexForgotten]);
 }
