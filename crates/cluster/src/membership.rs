@@ -349,7 +349,7 @@ impl Inner {
                 "node ID {id} belonged to a node that was removed: join without --node-id, or choose another one"
             ));
         }
-        let id = if id == 0 { used.iter().max().map_or(1, |m| m + 1) } else { id };
+        let id = if id == 0 { self.consensus().identity().next_node_id() } else { id };
         if id > NODE_ID_MAX {
             return Outcome::Refused(format!(
                 "{id} is not a valid node ID: choose a --node-id from 1 to {NODE_ID_MAX}"

@@ -157,6 +157,8 @@ struct KnownMembers {
     members: BTreeMap<NodeId, Member>,
     /// Nodes that this node has seen removed from the membership.
     former: BTreeSet<NodeId>,
+    /// The highest ID in the memberships that this run has applied.
+    highest_applied_id: NodeId,
     starts: BTreeMap<NodeId, RunId>,
     /// Runs read from disk at startup, kept until the state machine catches up. They are only used to reject older runs.
     stored: BTreeMap<NodeId, RunId>,
@@ -745,6 +747,19 @@ impl Identity {
     pub fn used_ids(&self) -> Vec<NodeId> {
         let known = self.known();
         known.members.keys().chain(known.starts.keys()).copied().collect()
+    }
+
+    /// The ID for a new member. The log may list a removed node whose start was never recorded. A node that catches up would take a new
+    /// member with that ID for a copy.
+    pub fn next_node_id(&self) -> NodeId {
+        let highest_used = self.used_ids().into_iter().max().unwrap_or(0);
+        highest_used.max(self.known().highest_applied_id) + 1
+    }
+
+    /// Notes the nodes of an applied membership.
+    pub(crate) fn note_applied_members(&self, ids: impl Iterator<Item = NodeId>) {
+        let highest = &mut self.known().highest_applied_id;
+        *highest = ids.fold(*highest, NodeId::max);
     }
 
     /// Sets the members' latest runs as read from the snapshot and the log on disk.

@@ -128,6 +128,7 @@ impl StateMachine {
     ) -> Self {
         let (applied, membership) =
             start.map_or_else(Default::default, |m| (m.last_log_id, m.last_membership));
+        history.identity.note_applied_members(membership.nodes().map(|(id, _)| *id));
         Self { events, snapshots, history, applied, membership: Arc::new(Mutex::new(membership)) }
     }
 
@@ -161,6 +162,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 EntryPayload::Blank => CommittedPayload::Blank,
                 EntryPayload::Normal(batch) => CommittedPayload::Batch(batch.bytes),
                 EntryPayload::Membership(m) => {
+                    self.history.identity.note_applied_members(m.nodes().map(|(id, _)| *id));
                     let membership = StoredMembership::new(Some(id), m);
                     *self.membership.lock().expect("not poisoned") = membership.clone();
                     CommittedPayload::Membership(membership)

@@ -52,7 +52,7 @@ const SHORT_RUN_AGE_MAX: Duration = Duration::from_millis(500);
 /// This node's history in one shard.
 pub(crate) struct History {
     pub(super) summary: LogSummary,
-    identity: Arc<Identity>,
+    pub(super) identity: Arc<Identity>,
     freshness: Arc<ReadFreshness>,
     events: mpsc::UnboundedSender<Event>,
     /// The fields that follow from the membership.

@@ -340,6 +340,18 @@ fn a_recovery_continues_from_a_log_that_is_newer_than_its_identity() {
     it.assert_has_write(0, write);
 }
 
+#[test]
+fn a_recovery_from_a_copy_during_a_join_reuses_no_node_id() {
+    let mut it = cluster(3, 0, &[]);
+    it.revert_to_last_copies(&[0]);
+    (1..3).for_each(|n| it.destroy(n));
+    it.continue_from(0);
+    it.join(super::EAST, 1, 0);
+    it.next_write(3);
+
+    assert_eq!(Vec::from_iter(it.view(0).expect("it runs").members.into_keys()), [1, 4]);
+}
+
 /// Copies these hosts of a cluster, forks it, and reverts them. The new timeline must lose nothing.
 fn revert_across(mut it: Operator, hosts: &[usize], fork: fn(&mut Operator)) {
     it.copy_volumes(hosts);
