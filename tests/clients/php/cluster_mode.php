@@ -43,7 +43,8 @@ while ($line = fgets(STDIN)) {
             "functions" => functions($c, $value),
             "flush" => (int) (on_primaries($c, fn($node) => $c->flushAll($node)) === count($c->_masters())),
         };
-    } catch (RedisClusterException $error) {
+    } catch (RedisClusterException | RedisException $error) {
+        // The constructor raises the second kind if a silent seed comes before one that responds.
         [$c, $result] = [null, json_encode($error->getMessage())];
     }
     echo "= $result\n";
