@@ -164,6 +164,8 @@ impl<'a> DroppedData<'a> {
         if self.is_complete()? {
             return disk.run(vec![Op::SyncDir { path: to }]).map(|()| true);
         }
+
+        self.remove_unfinished()?;
         let mut bytes = 0;
         for (dir, names) in self.files()? {
             for name in names.iter().filter(|name| is_data(name)) {
@@ -174,7 +176,6 @@ impl<'a> DroppedData<'a> {
             return Ok(false);
         }
 
-        self.remove_unfinished()?;
         self.create()?;
         for (dir, mut names) in self.files()? {
             names.retain(|name| is_data(name));

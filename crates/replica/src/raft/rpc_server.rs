@@ -686,7 +686,8 @@ impl RpcServer {
         let snapshot = Snapshot { meta: header.meta, snapshot: transfer.finish().await? };
         self.identity.timeline_guard(from.cluster).check()?;
         if let Some(last) = snapshot.meta.last_log_id {
-            self.history.check_snapshot(leader, header.vote, last)?;
+            self.history.check_snapshot(leader, header.vote, last).await?;
+            self.identity.timeline_guard(from.cluster).check()?;
         }
         self.commit_membership(header.vote, snapshot.meta.last_log_id).await;
         let result = self.raft.install_full_snapshot(header.vote, snapshot).await;

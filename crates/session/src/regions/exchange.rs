@@ -43,7 +43,7 @@ impl Slices {
 
 /// Runs while this node leads an active-active region.
 pub(super) async fn lead(node: &Rc<Node>) {
-    if node.replica.consensus().identity().start() > 1 {
+    if node.replica.consensus().identity().start() > 1 && !node.has_forked_timeline() {
         clock::sleep_until(node.started + RESTART_DELAY).await;
     }
 

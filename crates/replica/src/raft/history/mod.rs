@@ -162,7 +162,7 @@ impl History {
     }
 
     /// Checks a snapshot that is about to replace this node's log.
-    pub(super) fn check_snapshot(
+    pub(super) async fn check_snapshot(
         &self,
         leader: Option<HistoryReport>,
         vote: Vote,
@@ -170,8 +170,15 @@ impl History {
     ) -> io::Result<()> {
         let end = Position { index: last.index, term: term_of(&last), checksum: None };
         self.check_leader_positions(vote.leader_id.term, leader.as_ref(), vec![end])?;
-        self.summary.expect_snapshot((end.index, end.term), leader.unwrap_or_default().positions);
+        if self.will_install(vote, last) {
+            self.summary.expect_snapshot((end.index, end.term), leader.unwrap_or_default().positions).await;
+        }
         Ok(())
+    }
+
+    /// Whether a snapshot replaces committed entries. That of a deposed leader does not.
+    fn will_install(&self, vote: Vote, last: LogId) -> bool {
+        self.highest_term() <= vote.leader_id.term && self.committed() < last.index
     }
 
     /// Acts on another node's report on its committed entries.

@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use quorate_env::{Disk, Queue};
 use quorate_inject::{Bug, is_injected};
 use quorate_log::{IndexTerm, Log, ShardId};
+use tokio::sync::oneshot;
 
 use crate::codec::{decode, encode};
 use crate::durable::write_atomically;
@@ -39,15 +40,12 @@ impl LogSummary {
     /// Reads the stored positions. Those of an earlier cluster are ignored, because a recovery may have cut or emptied the log. Blocks.
     pub(crate) fn open(log: Log, shard: ShardId, disk: Arc<dyn Disk>, dir: PathBuf, cluster: u64) -> Self {
         let stored = read(&*disk, &dir.join(FILE)).filter(|(owner, _)| *owner == cluster);
-        let positions = stored.map(|(_, positions)| positions).unwrap_or_default();
-        Self {
-            log,
-            shard,
-            disk,
-            dir,
-            cluster,
-            compacted: Mutex::new(Compacted { positions, received: None }),
-        }
+        let mut positions = stored.map(|(_, positions)| positions).unwrap_or_default();
+        // A crash may have come between the file and its purge.
+        let received = positions.last().map(|last| ((last.index, last.term), positions.clone()));
+        let purged = log.state(shard).purged.map_or(0, |(index, _)| index);
+        positions.retain(|position| position.index <= purged);
+        Self { log, shard, disk, dir, cluster, compacted: Mutex::new(Compacted { positions, received }) }
     }
 
     /// The position of an entry that is in the log.
@@ -116,7 +114,7 @@ impl LogSummary {
         let taken = other.iter().filter(|position| position.index <= purged);
         let positions = summarize(compacted.positions.iter().chain(taken).copied().collect());
         if positions != compacted.positions {
-            self.store(&positions);
+            self.store(&positions, None);
             compacted.positions = positions;
         }
     }
@@ -145,10 +143,24 @@ impl LogSummary {
         low
     }
 
-    /// Notes the summary of the leader whose snapshot up to `last` is about to be installed.
-    pub(crate) fn expect_snapshot(&self, last: IndexTerm, mut positions: Vec<Position>) {
-        positions.retain(|position| position.index <= last.0);
+    /// Stores the summary of the node whose snapshot up to `last` is about to be installed. After a crash, the next start completes that.
+    pub(crate) async fn expect_snapshot(
+        &self,
+        last @ (index, term): IndexTerm,
+        mut positions: Vec<Position>,
+    ) {
+        // The log has these entries itself.
+        if self.log.term_of(self.shard, index) == Some(term) || is_injected(Bug::CompactionForgetsHistory) {
+            return;
+        }
+        positions.retain(|position| position.index <= index);
+        positions.push(Position { index, term, checksum: None });
+        let positions = sorted(positions);
+
+        let (tx, stored) = oneshot::channel();
+        self.store(&positions, Some(tx));
         self.compacted().received = Some((last, positions));
+        let _has_failed = stored.await;
     }
 
     /// Keeps the positions up to `last`. Call it before the log drops these entries.
@@ -173,12 +185,13 @@ impl LogSummary {
         let mut compacted = self.compacted();
         let has_new_term = compacted.positions.last().map(|it| it.term) != Some(term);
         if has_new_term || compacted.positions.len() != positions.len() {
-            self.store(&positions);
+            self.store(&positions, None);
         }
         compacted.positions = positions;
     }
 
-    fn store(&self, positions: &[Position]) {
+    /// Writes the file in the log's queue, so that it is durable before a later purge is.
+    fn store(&self, positions: &[Position], done: Option<oneshot::Sender<()>>) {
         // This write syncs the snapshot directory, which would hide the bug.
         if is_injected(Bug::FoundSnapshotNotSynced) {
             return;
@@ -186,12 +199,11 @@ impl LogSummary {
         let contents = encode(&(self.cluster, positions));
         let checksum = crc32c::crc32c(&contents).to_le_bytes();
         let ops = write_atomically(self.dir.join(FILE), [&checksum[..], &contents].concat().into());
-        let report = |result: std::io::Result<()>| {
-            if let Err(error) = result {
-                tracing::warn!(%error, "cannot store the positions of the compacted log");
-            }
+        let report = |result: std::io::Result<()>| match result {
+            Ok(()) => _ = done.map(|done| done.send(())),
+            Err(error) => tracing::warn!(%error, "cannot store the positions of the compacted log"),
         };
-        self.disk.submit(Queue::Snapshot, ops, Box::new(report));
+        self.disk.submit(Queue::Log, ops, Box::new(report));
     }
 
     fn compacted(&self) -> MutexGuard<'_, Compacted> {

@@ -11,7 +11,7 @@ use quorate_inject::{Bug, is_injected};
 
 use super::History;
 use super::summary::LogSummary;
-use crate::dropped::{DroppedData, room_for_copy};
+use crate::dropped::{DroppedData, copies, room_for_copy};
 use crate::identity::Identity;
 use crate::identity::position::Position;
 use crate::raft::consensus::Proposer;
@@ -19,7 +19,7 @@ use crate::raft::timelines::logged_level;
 use crate::transport::history::{HistoryReport, SINCE_LEVEL};
 use crate::types::{LogId, Vote};
 
-/// A copy blocks the whole node. Each log may need one, so the logs of a running node share this limit.
+/// A copy blocks the whole node. Each log may need one, so a running node divides this limit by the number of its copies.
 const BLOCKING_COPY_BYTES_MAX: u64 = 1 << 30;
 
 /// Describes the committed entries that another node could not confirm.
@@ -70,7 +70,7 @@ impl Uncompared {
     /// The message of a node that has made no copy.
     pub(crate) fn refusal(&self) -> String {
         format!(
-            "{}, and it is too large to copy, so this node refuses a snapshot that would replace it",
+            "{}, and this node cannot keep a copy, so it refuses a snapshot that would replace that history",
             self.0
         )
     }
@@ -85,10 +85,9 @@ impl History {
         vote: Vote,
         last: LogId,
     ) -> io::Result<()> {
-        let is_ignored_by_raft = self.highest_term() > vote.leader_id.term || self.committed() >= last.index;
         let level = proposer.level.load(Ordering::Relaxed);
         let found = Uncompared::find(&self.summary, &self.identity, level, &leader.positions);
-        let Some(uncompared) = found.filter(|_| !is_ignored_by_raft) else { return Ok(()) };
+        let Some(uncompared) = found.filter(|_| self.will_install(vote, last)) else { return Ok(()) };
 
         // The operator permits the snapshot by deleting the warning.
         let refusal = uncompared.refusal();
@@ -97,12 +96,13 @@ impl History {
             return Ok(());
         }
 
-        let logs = self.summary.log.shards().len().max(1) as u64;
-        if uncompared.keep_copy(&proposer.env, &self.identity, BLOCKING_COPY_BYTES_MAX / logs).await? {
-            return Ok(());
-        }
-
         if !has_warned {
+            let count = copies(&proposer.env, self.identity.dir()).len() as u64 + 1;
+            match uncompared.keep_copy(&proposer.env, &self.identity, BLOCKING_COPY_BYTES_MAX / count).await {
+                Ok(true) => return Ok(()),
+                Ok(false) => {}
+                Err(error) => tracing::error!(%error, "cannot copy the log and the snapshots"),
+            }
             self.identity.store_loss(&refusal);
             *self.refusal.lock().expect("not poisoned") =
                 self.identity.warns_of(&refusal).then(|| refusal.clone());

@@ -19,9 +19,11 @@ use crate::transport::repair::RepairRequest;
 #[derive(Default)]
 pub(super) struct Checked {
     /// The peers that have not responded, on which the repair must not rely.
-    pub(super) silent: Vec<String>,
-    /// Set if some peer could not confirm this node's history.
+    silent: Vec<String>,
+    /// Set if no peer could confirm this node's history.
     pub(super) uncompared: Option<Uncompared>,
+    /// The longest summary of a peer.
+    pub(super) summary: Vec<Position>,
 }
 
 impl Client {
@@ -33,10 +35,25 @@ impl Client {
             .map(|all| all.into_iter().flat_map(|checked| checked.silent).collect())
     }
 
+    /// Checks the peer that has sent a snapshot. If it has no summary, the other peers stand in for it. `None` if it does not respond.
+    pub(super) async fn check_sender(
+        &self,
+        peer: &str,
+        log: &Log,
+        shard: ShardId,
+    ) -> io::Result<Option<Checked>> {
+        let checked = self.only(peer).check_history(log, shard, None).await?;
+        match (checked.silent.is_empty(), checked.summary.is_empty()) {
+            (false, _) => Ok(None),
+            (true, false) => Ok(Some(checked)),
+            (true, true) => self.check_history(log, shard, None).await.map(Some),
+        }
+    }
+
     /// Stores a contradiction, and fails, if a peer has replaced a committed entry of this log.
     ///
     /// `behind_damage` is a committed entry that the readable part of the log may lack.
-    pub(super) async fn check_history(
+    async fn check_history(
         &self,
         log: &Log,
         shard: ShardId,
@@ -52,13 +69,17 @@ impl Client {
             checksum: None,
         });
 
-        let mut checked = Checked::default();
+        let mut checked =
+            Checked { uncompared: Uncompared::find(&own, identity, 0, &[]), ..Checked::default() };
         for peer in &self.addrs {
             let Ok(mut other) = self.summary_of(peer, shard).await else {
                 checked.silent.push(peer.clone());
                 continue;
             };
-            checked.uncompared = checked.uncompared.or(Uncompared::find(&own, identity, 0, &other));
+            checked.uncompared = checked.uncompared.and(Uncompared::find(&own, identity, 0, &other));
+            if other.len() > checked.summary.len() {
+                checked.summary.clone_from(&other);
+            }
 
             let in_log = own.first_conflict(&other, forced_term);
             other.retain(|position| position.term >= forced_term);

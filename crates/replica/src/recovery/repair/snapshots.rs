@@ -8,10 +8,12 @@ use quorate_env::{Env, Op};
 use quorate_inject::{Bug, is_injected};
 use quorate_log::{IndexTerm, Log, ShardId};
 
+use super::history::Checked;
 use super::peers::Client;
 use super::{Repair, quarantine};
 use crate::advice::REPLACE_NODE_ADVICE;
 use crate::durable::durable;
+use crate::raft::history::summary::LogSummary;
 use crate::recovery::data_directory::{snapshot_dir, snapshot_files, snapshots_of};
 use crate::snapshot::divergence_mark::DivergenceMark;
 use crate::snapshot::load::load_as;
@@ -123,31 +125,23 @@ impl Repair {
         let receive = async |download| receive(&store, download, index, is_for_witness).await;
         let attempt = async |peers: &Client| {
             let ((meta, file), peer) = peers.first_except(&excluded, request, &receive).await?;
-            match peers.only(&peer).check_history(log, shard, None).await {
-                Ok(checked) if checked.silent.is_empty() => Some(Ok((meta, file, peer, checked.uncompared))),
+            match peers.check_sender(&peer, log, shard).await {
+                Ok(Some(checked)) => Some(Ok((meta, file, peer, checked))),
                 unconfirmed => {
                     store.remove(&file.path);
                     unconfirmed.err().map(Err)
                 }
             }
         };
-        let Some((meta, file, peer, uncompared)) = self.peers.wait_for(&why, attempt).await?.transpose()?
-        else {
+        let Some((meta, file, peer, checked)) = self.peers.wait_for(&why, attempt).await?.transpose()? else {
             return Ok(());
         };
-
-        let keeps_log =
-            meta.last_log_id.is_some_and(|last| log.term_of(shard, last.index) == Some(term_of(&last)));
-        if let Some(uncompared) = uncompared.filter(|_| !keeps_log)
-            && !uncompared.keep_copy(&env, &self.identity, u64::MAX).await?
-        {
-            store.remove(&file.path);
-            return Err(io::Error::other(format!("{}. {REPLACE_NODE_ADVICE}", uncompared.refusal())));
-        }
-
         // In this order, a crash leaves the log demanding a snapshot that is at least as recent.
-        if let Some(last) = meta.last_log_id {
-            align_log(log, shard, (last.index, term_of(&last))).await?;
+        if let Some(last) = meta.last_log_id.map(|last| (last.index, term_of(&last))) {
+            self.replace_history(log, shard, last, checked)
+                .await
+                .inspect_err(|_| store.remove(&file.path))?;
+            align_log(log, shard, last).await?;
         }
         let replaced = diverged.and_then(|index| Some((index, damaged.pop()?.0)));
         damaged.iter().try_for_each(|(file, _)| self.move_to_quarantine(&file.path))?;
@@ -161,6 +155,30 @@ impl Repair {
             self.identity.integrity().note_replaced(shard);
         }
         self.identity.integrity().repaired(why, format_args!("a snapshot was copied from {peer}"));
+        Ok(())
+    }
+
+    /// If a snapshot up to `last` replaces the log: keeps entries that no peer has confirmed, and takes the peer's summary.
+    async fn replace_history(
+        &self,
+        log: &Log,
+        shard: ShardId,
+        last: IndexTerm,
+        checked: Checked,
+    ) -> io::Result<()> {
+        let Self { env, identity, .. } = self;
+        if log.term_of(shard, last.0) == Some(last.1) {
+            return Ok(());
+        }
+        if let Some(uncompared) = checked.uncompared
+            && !uncompared.keep_copy(env, identity, u64::MAX).await?
+        {
+            return Err(io::Error::other(format!("{}. {REPLACE_NODE_ADVICE}", uncompared.refusal())));
+        }
+
+        let dir = snapshot_dir(identity.dir(), shard);
+        let summary = LogSummary::open(log.clone(), shard, env.disk.clone(), dir, identity.cluster());
+        summary.expect_snapshot(last, checked.summary).await;
         Ok(())
     }
 
