@@ -252,9 +252,6 @@ impl Keyspace {
             self.observers.regions = Some(Box::new(founded));
             self.meta.sessions.take_last_dropped();
         }
-        if is_takeover {
-            self.list_deletions();
-        }
         if is_takeover && !is_injected(Bug::TakeoverReusesTokens) {
             self.skip_tokens_of_lost_region();
         }

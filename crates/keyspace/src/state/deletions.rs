@@ -2,6 +2,7 @@
 //!
 //! The WATCH versions give an upper bound, but keys share their buckets, so a busy cluster soon raises all of them. From a fork on, a node
 //! therefore keeps the buckets as they were, and lists each later deletion. A node without such a list starts one when a replay first asks.
+//! An active-active region always has one, because its fork is the start of a partition, which only a later takeover reveals.
 
 use std::collections::BTreeMap;
 use std::sync::OnceLock;
@@ -40,7 +41,7 @@ impl Deletions {
         }
     }
 
-    #[cold]
+    #[inline(never)]
     fn add(&mut self, db: usize, hash: u64, version: u64) {
         let Some(list) = self.list.get_mut() else { return };
         let last = list.versions.entry((db, hash)).or_default();
@@ -67,6 +68,19 @@ impl Keyspace {
     pub(crate) fn list_deletions(&mut self) {
         self.deletions.list.take();
         self.deletion_list();
+    }
+
+    /// The list, unless a flush has removed keys that it lacks.
+    fn complete_deletion_list(&self) -> Option<&List> {
+        let list = self.deletions.list.get()?;
+        self.databases.iter().all(|database| database.flushed_version <= list.start_version).then_some(list)
+    }
+
+    /// Starts a new list unless there is a complete one.
+    pub(crate) fn keep_listing_deletions(&mut self) {
+        if self.complete_deletion_list().is_none() {
+            self.list_deletions();
+        }
     }
 
     /// An upper bound on the version of a key's last write. The key may have been flushed later, or may have migrated.

@@ -258,3 +258,27 @@ fn a_dropped_index_takes_no_newer_alias_with_it() {
     assert!(Fork::of(shared, "FT.DROPINDEX i", "FT.ALIASADD new i").has_conflict);
     assert!(!Fork::of(shared, "FT.DROPINDEX i", "PING").has_conflict);
 }
+
+/// Lost writes of 200 new keys, and newer writes that delete one of them and use a seventh of the buckets.
+fn writes_of_new_keys() -> (String, String) {
+    let lost = Vec::from_iter((0..200).map(|n| format!("SET k{n} lost"))).join("; ");
+    let pairs = String::from_iter((0..10_000).map(|n| format!(" {n} 1")));
+    (lost, format!("SET k0 1; DEL k0; MSET{pairs}"))
+}
+
+#[test]
+fn unrelated_keys_that_were_created_during_a_partition_withhold_nothing() {
+    let (lost, newer) = writes_of_new_keys();
+    let mut group = Group::new(2);
+    group.settle();
+    group.cut(EAST, WEST);
+    for line in lost.split("; ") {
+        group.run(EAST, line);
+    }
+    run(&mut group, &newer);
+    group.pass(2000, 100);
+
+    let file = take_over_from_east(&mut group);
+    assert_eq!(replay_file(&file, &mut group, &[false]).len(), 1);
+    assert_eq!(integer(&mut group, "EXISTS k0 k0 k1"), 1);
+}
