@@ -256,7 +256,11 @@ impl Restore {
             (frame::USERS, None) => take_users(Arc::make_mut(&mut keyspace.meta.users), body)?,
             (frame::SEARCH_INDEXES, None) => take_search_indexes(keyspace, body)?,
             (frame::WATCH_VERSIONS, None) => take_watch_versions(keyspace, body)?,
-            (frame::FORK_VERSIONS, None) => (keyspace.deletions.forks, self.arrivals) = from_bytes(body)?,
+            (frame::FORK_VERSIONS, None) => {
+                let (forks, deleted, arrivals) = from_bytes(body)?;
+                keyspace.restore_deletions(forks, deleted);
+                self.arrivals = arrivals;
+            }
             (frame::SCRIPT, None) => take_script(keyspace, body)?,
             (frame::LIBRARY, None) => {
                 let (name, library) = take_library(body)?;

@@ -15,6 +15,12 @@ use super::keyspace::Keyspace;
 /// A list with more keys is dropped. It then has about 20 MiB.
 const KEYS_MAX: usize = 500_000;
 
+/// A snapshot omits a list with more keys, because it encodes the list in one step.
+const SAVED_KEYS_MAX: usize = 100_000;
+
+/// The versions of deleted keys, by database and hash.
+type DeletedKeys = BTreeMap<(usize, u64), u64>;
+
 /// See the module.
 #[derive(Debug, Default)]
 pub(crate) struct Deletions {
@@ -26,10 +32,9 @@ pub(crate) struct Deletions {
 #[derive(Debug)]
 struct List {
     start_version: u64,
-    /// The WATCH versions of each database at the start.
+    /// The WATCH versions of each database at the start. A list from a snapshot has none.
     earlier: Vec<WatchVersions>,
-    /// By database and hash.
-    versions: BTreeMap<(usize, u64), u64>,
+    versions: DeletedKeys,
 }
 
 impl Deletions {
@@ -83,20 +88,37 @@ impl Keyspace {
         }
     }
 
+    /// All deletions since the last fork, for a snapshot.
+    pub(super) fn deletions_since_fork(&self) -> Option<&DeletedKeys> {
+        let (_, fork_version) = self.deletions.forks.last_key_value()?;
+        let list = self.complete_deletion_list()?;
+        (list.start_version == *fork_version && list.versions.len() <= SAVED_KEYS_MAX)
+            .then_some(&list.versions)
+    }
+
+    /// Takes the forks and the result of [`Self::deletions_since_fork`] from a snapshot.
+    pub(crate) fn restore_deletions(&mut self, forks: BTreeMap<u64, u64>, deleted: Option<DeletedKeys>) {
+        if let Some(((_, &start_version), versions)) = forks.last_key_value().zip(deleted) {
+            self.deletions.list = Box::new(List { start_version, earlier: Vec::new(), versions }).into();
+            self.databases.iter_mut().for_each(|database| database.flushed_version = start_version);
+        }
+        self.deletions.forks = forks;
+    }
+
     /// An upper bound on the version of a key's last write. The key may have been flushed later, or may have migrated.
     pub(crate) fn last_write_of(&self, db: usize, key: &[u8]) -> u64 {
         let list = self.deletion_list();
         let database = &self.databases[db];
         let hash = self.hash(key);
 
-        let version = match (database.table.get(hash, key), list.earlier.get(db)) {
-            (Some(record), _) => record.version(),
-            _ if is_injected(Bug::ReplayMissesDeletions) => 0,
+        let of_bucket = database.watch_versions.last(hash);
+        let at_start = list.earlier.get(db).map_or(of_bucket.min(list.start_version), |it| it.last(hash));
+        let version = match database.table.get(hash, key) {
+            Some(record) => record.version(),
+            None if is_injected(Bug::ReplayMissesDeletions) => 0,
             // A flush lists no keys, but the buckets have their creation.
-            (None, Some(earlier)) if database.flushed_version <= list.start_version => {
-                list.versions.get(&(db, hash)).copied().unwrap_or_else(|| earlier.last(hash))
-            }
-            (None, _) => database.watch_versions.last(hash),
+            None if database.flushed_version > list.start_version => of_bucket,
+            None => list.versions.get(&(db, hash)).copied().unwrap_or(at_start),
         };
         version.max(database.swapped_version)
     }

@@ -17,7 +17,7 @@
 //! | [`frame::TOKEN`] | last fencing token, end of the grace period, term of the last timestamp |
 //! | [`frame::ONCE`] | a ONCE session, or one of its stored results |
 //! | [`frame::FORK_RETRIES`] | the ONCE requests that followed a fork |
-//! | [`frame::FORK_VERSIONS`] | the keyspace versions of forks and of changesets; see `deletions` and `regions::arrivals` |
+//! | [`frame::FORK_VERSIONS`] | the keyspace versions of forks, later deletions and changesets; see `deletions` and `regions::arrivals` |
 //! | [`frame::LEASE`] | database, token, expiry time, key and optional owner of a cache lease |
 //! | [`frame::TXN_LOCKS`] | a lock, commit record, abort record or reservation of a cross-shard transaction; see `txn_locks` |
 //! | [`frame::REGIONS`] | the next bytes of the state of an active-active region; see `regions::snapshot` |
@@ -334,7 +334,11 @@ fn fork_versions_frame(keyspace: &Keyspace) -> Option<Vec<u8>> {
     }
 
     let mut out = Vec::new();
-    put_frame(&mut out, frame::FORK_VERSIONS, &regions::changeset::to_bytes(&(forks, arrivals)));
+    put_frame(
+        &mut out,
+        frame::FORK_VERSIONS,
+        &regions::changeset::to_bytes(&(forks, keyspace.deletions_since_fork(), arrivals)),
+    );
     Some(out)
 }
 

@@ -282,3 +282,15 @@ fn unrelated_keys_that_were_created_during_a_partition_withhold_nothing() {
     assert_eq!(replay_file(&file, &mut group, &[false]).len(), 1);
     assert_eq!(integer(&mut group, "EXISTS k0 k0 k1"), 1);
 }
+
+#[test]
+fn a_snapshot_keeps_the_deletions_since_the_fork() {
+    let (lost, newer) = writes_of_new_keys();
+    let (mut fork, file) = before_replay("ONCE", &lost, &newer);
+    restart(&mut fork.target);
+    run(&mut fork, "SET k1 1; DEL k1");
+    restart(&mut fork.target);
+
+    assert_eq!(replay_file(&file, &mut fork, &[false]).len(), 2);
+    assert_eq!(fork.read("EXISTS k0 k1"), ":0");
+}
