@@ -257,6 +257,8 @@ def test_a_rollback_in_place_keeps_the_later_writes(make_cluster):
 def test_the_recovery_of_a_damaged_log_saves_the_writes_behind_the_damage(make_cluster):
     node = make_cluster(["segment-size=1mb", "shards=1"]).add()
     node.wait_answers()
+    # A deletion before the fork withholds nothing.
+    transaction(node, ("SET", "last", 0), ("DEL", "last"))
     for key in ("before", "DAMAGED", "behind", "last"):
         node.call("SET", key, 1)
     node.kill()

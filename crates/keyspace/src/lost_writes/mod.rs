@@ -76,6 +76,33 @@ pub struct LostWrites {
     fork: Fork,
 }
 
+/// The fork of a file, for the writes behind a gap in its log.
+#[derive(Default)]
+pub struct ForkPoint(Fork);
+
+impl ForkPoint {
+    /// Annotates [`untranslated`] commands.
+    #[must_use]
+    pub fn annotate(&self, commands: Commands) -> Commands {
+        if self.0 == Fork::Unknown {
+            return commands;
+        }
+        Footprint { fork: self.0.clone(), ..Footprint::of_encoded(&commands) }.annotate(commands)
+    }
+
+    /// Continues from a later state of the lost timeline, whose versions the cluster does not share.
+    #[must_use]
+    pub fn resume(&self, keyspace: Keyspace, now_ms: u64) -> LostWrites {
+        let mut writes = LostWrites::new(keyspace, now_ms);
+        match (&self.0, &mut writes.fork) {
+            // Only the cluster can tell at which version it has forked.
+            (Fork::Unknown, Fork::Timeline { version, .. }) => *version = u64::MAX,
+            (known, fork) => fork.clone_from(known),
+        }
+        writes
+    }
+}
+
 /// The numbers of events and of observations before each element of a batch.
 struct Boundaries(Vec<(usize, usize)>);
 
@@ -112,6 +139,12 @@ impl LostWrites {
             },
         };
         Self { fork_digest: keyspace.digest(), fork, keyspace }
+    }
+
+    /// The state from which it has started.
+    #[must_use]
+    pub fn fork_point(&self) -> ForkPoint {
+        ForkPoint(self.fork.clone())
     }
 
     /// Applies the next entry, which may have no batch. `None` if it comes from a newer version.

@@ -1,17 +1,19 @@
 //! Newer writes that a comparison of values does not show. A default replay withholds the lost writes that would undo them (R196).
 
 use quorate_inject::{Bug, inject};
+use quorate_keyspace::batch::BatchBuilder;
 use quorate_keyspace::lost_writes::replay::Options;
+use quorate_keyspace::lost_writes::{ForkPoint, LostWrites};
 use quorate_keyspace::{FORK_TERMS, Keyspace};
 
-use super::replayer::{Replay, Target, Write, replay_file, slices};
+use super::replayer::{Replay, Target, Write, decode_file, replay_file, slices};
 use super::withheld::{JOBS, forks, integer};
 use super::{Fork, parse, script_of};
 use crate::redis_replica::apply;
 use crate::regions::group::Group;
 use crate::regions::shared_state::take_over_from_east;
 use crate::regions::{EAST, NORTH, WEST};
-use crate::replica::{Replica, START_MS, restore};
+use crate::replica::{Replica, START_MS, TERM, restore};
 
 fn before_replay(shared: &str, lost: &str, newer: &str) -> (Fork, Vec<Write>) {
     Fork::before_replay(&parse(shared), &parse(lost), &parse(newer))
@@ -293,4 +295,39 @@ fn a_snapshot_keeps_the_deletions_since_the_fork() {
 
     assert_eq!(replay_file(&file, &mut fork, &[false]).len(), 2);
     assert_eq!(fork.read("EXISTS k0 k1"), ":0");
+}
+
+impl Target for Replica {
+    fn keyspace(&self) -> &Keyspace {
+        &self.keyspace
+    }
+
+    fn execute(&mut self, db: usize, line: &[&[u8]]) -> String {
+        self.run_args(db, line)
+    }
+}
+
+fn at_version_8(lines: &str) -> Replica {
+    let mut replica = Replica::at_level(8, 1);
+    run(&mut replica, lines);
+    replica
+}
+
+/// The file for one lost command after this state.
+fn file_after(state: Replica, line: &str, start: impl FnOnce(Keyspace, u64) -> LostWrites) -> Vec<Write> {
+    let mut batch = BatchBuilder::new();
+    batch.command(0, &slices(&parse(line)[0]));
+    let payload = batch.finish(&state.header());
+    let index = state.keyspace.index() + 1;
+    decode_file(start(state.keyspace, START_MS).apply(index, TERM, Some(&payload)).unwrap())
+}
+
+#[test]
+fn a_snapshot_behind_a_gap_does_not_pass_for_the_fork() {
+    let known = LostWrites::new(at_version_8("INCR n").keyspace, START_MS).fork_point();
+    for fork in [known, ForkPoint::default()] {
+        let later = at_version_8("INCR n; INCR n; INCR n");
+        let file = file_after(later, "SET k lost", |state, now_ms| fork.resume(state, now_ms));
+        assert!(reported(&file, &mut at_version_8("INCR n; SET k 1; DEL k")).contains("may have changed"));
+    }
 }

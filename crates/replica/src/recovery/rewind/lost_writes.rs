@@ -73,13 +73,13 @@ impl<'a> History<'a> {
             return Ok(true);
         }
         let mut file = CommandFile::create(&*self.env.disk, self.dir)?;
-        let start = |state: Keyspace| LostWrites::new(state, clock::wall_ms());
         let (mut state, mut previous) = (self.state_at(kept)?, kept);
         if let Some(of_region) = state.take_if(|state| state.regions().is_some()) {
             previous = self.last_in_other_regions(of_region)?;
             state = self.state_at(previous)?;
         }
-        let mut replay = state.map(start);
+        let mut replay = state.map(|state| LostWrites::new(state, clock::wall_ms()));
+        let fork = replay.as_ref().map(LostWrites::fork_point).unwrap_or_default();
         let (mut is_complete, mut has_commands) = (!self.may_lack_end, previous > kept);
         for found in self.entries_after(previous) {
             let Some(entry) = found.read(&*self.env.disk)? else { continue };
@@ -89,15 +89,16 @@ impl<'a> History<'a> {
             }
             previous = entry.index;
             if replay.is_none() {
-                replay = self.snapshot_at(entry.index - 1)?.map(start);
+                replay = self.snapshot_at(entry.index - 1)?.map(|state| fork.resume(state, clock::wall_ms()));
             }
             has_commands = has_commands || !commands_of(&entry).is_empty();
             match replay.as_mut().and_then(|replay| replay.apply(entry.index, entry.term, batch_of(&entry))) {
                 Some(writes) => file.add_all(writes, false)?,
                 None => {
                     is_complete = false;
+                    let writes = commands_of(&entry).into_iter().map(|commands| fork.annotate(commands));
                     // A command does not block inside a transaction.
-                    file.add_all(commands_of(&entry), true)?;
+                    file.add_all(Vec::from_iter(writes), true)?;
                 }
             }
         }
