@@ -331,3 +331,13 @@ fn a_snapshot_behind_a_gap_does_not_pass_for_the_fork() {
         assert!(reported(&file, &mut at_version_8("INCR n; SET k 1; DEL k")).contains("may have changed"));
     }
 }
+
+#[test]
+fn below_cluster_version_9_only_a_changed_user_is_withheld() {
+    for newer in ["", "ACL SETUSER app >new"] {
+        let file = file_after(at_version_8("ACL SETUSER app on"), "ACL DELUSER app", LostWrites::new);
+        let mut target = at_version_8(&format!("ACL SETUSER app on; {newer}"));
+        assert_eq!(reported(&file, &mut target).is_empty(), newer.is_empty());
+        assert_eq!(target.keyspace.users().iter().all(|user| **user.name() != *b"app"), newer.is_empty());
+    }
+}

@@ -412,11 +412,7 @@ impl Planner {
         let mut may_overwrite = is_named || self.options.overwrites_all;
         for (name, base) in &write.definitions {
             let is_protected = name.starts_with(USER) || name.starts_with(SETTING);
-            if !self.watch_definition(cluster, name)? && is_protected {
-                reasons.push(format!(
-                    "{name} could change during the replay: only cluster version 9 can watch it"
-                ));
-            }
+            self.watch_definition(cluster, name)?;
 
             let Some(current) = changed_definition(cluster, name, *base)? else { continue };
             reasons.push(conflict(name, *base != Base::Unknown, None, &current));
@@ -447,18 +443,18 @@ impl Planner {
         Ok(Decision::Withhold(reasons))
     }
 
-    /// Makes the transaction abort if a definition changes from now on. Returns false if the cluster cannot do that.
-    fn watch_definition(&self, cluster: &mut dyn Connection, name: &str) -> io::Result<bool> {
+    /// Makes the transaction abort if a definition changes from now on. That needs cluster version 9.
+    fn watch_definition(&self, cluster: &mut dyn Connection, name: &str) -> io::Result<()> {
         if is_injected(Bug::ReplayDoesNotWatchDefinitions) {
-            return Ok(true);
+            return Ok(());
         }
         let query =
             words(&[b"QUORATE", b"DIGEST", b"WATCH", self.options.key_prefix.as_bytes(), name.as_bytes()]);
         let reply = cluster.send(vec![query])?.remove(0);
-        let Some(key) = reply.as_bytes() else { return Ok(false) };
+        let Some(key) = reply.as_bytes() else { return Ok(()) };
 
         accepted(cluster.send(vec![words(&[b"WATCH", key])])?.remove(0))?;
-        Ok(true)
+        Ok(())
     }
 
     /// Adds the commands that store the state after a batch.
