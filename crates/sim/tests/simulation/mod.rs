@@ -523,6 +523,24 @@ impl SimulationRun {
         self.searches
             .iter_mut()
             .for_each(|(searches, _)| verify_searches(searches.verify(&mut self.cluster)));
+        self.verify_loss_warnings();
+    }
+
+    /// No node warns of a lost or unconfirmed history, unless a fault of this run can cause one.
+    fn verify_loss_warnings(&mut self) {
+        let has_fault = |kind| self.plan.faults.contains(&kind);
+        let may_lose = self.plan.everysec || has_fault(FaultKind::LoseMajority);
+        // A node that is being repaired serves its snapshot, but no summary.
+        let may_lack_summary = has_fault(FaultKind::BitFlipsOnSeveral);
+
+        for n in Vec::from_iter(self.cluster.numbers()) {
+            let file = damage::disk(&mut self.cluster, n).read(format!("{DATA}/lost-history"));
+            for warning in String::from_utf8_lossy(&file.unwrap_or_default()).lines() {
+                let has_cause =
+                    if warning.contains("could not confirm") { may_lack_summary } else { may_lose };
+                assert!(has_cause, "node {n} warns without a cause: {warning}");
+            }
+        }
     }
 
     /// Reads keys from all nodes in turn.
