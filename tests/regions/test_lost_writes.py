@@ -261,6 +261,7 @@ def test_the_recovery_of_a_damaged_log_saves_the_writes_behind_the_damage(make_c
     transaction(node, ("SET", "last", 0), ("DEL", "last"))
     for key in ("before", "DAMAGED", "behind", "last"):
         node.call("SET", key, 1)
+    node.call("EVAL", "redis.call('DEL', 'before')", 1, "other")
     node.kill()
     for segment in node.folder.glob("log/*.log"):
         segment.write_bytes(segment.read_bytes().replace(b"DAMAGED", b"damaged"))
@@ -268,8 +269,9 @@ def test_the_recovery_of_a_damaged_log_saves_the_writes_behind_the_damage(make_c
     assert code == 0, text
     node.restart()
     assert node.call("KEYS", "*") == [b"before"]
-    replay(node, node.folder / "lost-writes-1-incomplete.resp")
-    assert sorted(node.call("KEYS", "*")) == [b"before", b"behind", b"last"]
+    code, text = run("replay", node.folder / "lost-writes-1-incomplete.resp", "--addr", f"127.0.0.1:{node.port}")
+    assert code == 1 and "withheld writes: 1" in text and "data that it does not name" in text, text
+    assert node.call("MGET", "before", "DAMAGED", "behind", "last") == [b"1", None, b"1", b"1"]
 
 
 def test_a_removed_node_that_rejoins_keeps_its_data(make_cluster):

@@ -148,7 +148,7 @@ fn settings_of<'a>(args: &[&'a [u8]]) -> impl Iterator<Item = Vec<&'a [u8]>> {
 /// The commands of an element as the client has sent them, for when the state before it is unknown. Those that need a session or a
 /// token of the lost timeline are left out, because they would abort their transaction.
 #[must_use]
-pub fn untranslated(element: &Element<'_>) -> Commands {
+pub fn untranslated(element: &Element<'_>, fork: &super::ForkPoint) -> Commands {
     let mut effects = Commands::new();
     let mut has_script = false;
     let mut add = |db: usize, args: &[&[u8]]| {
@@ -179,6 +179,7 @@ pub fn untranslated(element: &Element<'_>) -> Commands {
     }
 
     let mut footprint = Footprint::of_encoded(&effects);
+    footprint.fork = fork.0.clone();
     footprint.is_unbounded |= has_script;
     if let Element::Transaction { watches, .. } = element {
         for watch in watches {

@@ -81,15 +81,6 @@ pub struct LostWrites {
 pub struct ForkPoint(Fork);
 
 impl ForkPoint {
-    /// Annotates [`untranslated`] commands.
-    #[must_use]
-    pub fn annotate(&self, commands: Commands) -> Commands {
-        if self.0 == Fork::Unknown {
-            return commands;
-        }
-        Footprint { fork: self.0.clone(), ..Footprint::of_encoded(&commands) }.annotate(commands)
-    }
-
     /// Continues from a later state of the lost timeline, whose versions the cluster does not share.
     #[must_use]
     pub fn resume(&self, keyspace: Keyspace, now_ms: u64) -> LostWrites {

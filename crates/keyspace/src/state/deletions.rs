@@ -15,6 +15,9 @@ use super::keyspace::Keyspace;
 /// A list with more keys is dropped. It then has about 20 MiB.
 const KEYS_MAX: usize = 500_000;
 
+/// The list counts towards `maxmemory`, and each eviction adds to it. So it may have one key for this many bytes, about 4 % of them.
+const MAXMEMORY_PER_KEY: usize = 1000;
+
 /// A snapshot omits a list with more keys, because it encodes the list in one step.
 const SAVED_KEYS_MAX: usize = 100_000;
 
@@ -40,19 +43,20 @@ struct List {
 impl Deletions {
     /// Notes that a key is gone. For an expired key, `version` is that of its last write.
     #[inline]
-    pub(super) fn note(&mut self, db: usize, hash: u64, version: u64) {
+    pub(super) fn note(&mut self, db: usize, hash: u64, version: u64, maxmemory: usize) {
         if self.list.get_mut().is_some() {
-            self.add(db, hash, version);
+            self.add(db, hash, version, maxmemory);
         }
     }
 
     #[inline(never)]
-    fn add(&mut self, db: usize, hash: u64, version: u64) {
+    fn add(&mut self, db: usize, hash: u64, version: u64, maxmemory: usize) {
         let Some(list) = self.list.get_mut() else { return };
         let last = list.versions.entry((db, hash)).or_default();
         *last = version.max(*last);
 
-        if list.versions.len() > KEYS_MAX {
+        let keys = list.versions.len();
+        if keys > KEYS_MAX || (maxmemory > 0 && keys * MAXMEMORY_PER_KEY > maxmemory) {
             self.list.take();
         }
     }

@@ -59,7 +59,8 @@ impl Keyspace {
     pub(crate) fn skip_tokens_after_fork(&mut self, term: u64) {
         let level = self.level();
         let is_fork = term / FORK_TERMS > self.meta.timed_term / FORK_TERMS;
-        if is_fork {
+        // Only log 0 has lost-writes files.
+        if is_fork && self.shard() == 0 {
             self.deletions.forks.insert(term, self.meta.version);
             self.list_deletions();
         }

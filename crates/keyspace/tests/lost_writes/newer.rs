@@ -4,7 +4,7 @@ use quorate_inject::{Bug, inject};
 use quorate_keyspace::batch::BatchBuilder;
 use quorate_keyspace::lost_writes::replay::Options;
 use quorate_keyspace::lost_writes::{ForkPoint, LostWrites};
-use quorate_keyspace::{FORK_TERMS, Keyspace};
+use quorate_keyspace::{FORK_TERMS, Keyspace, TxnId};
 
 use super::replayer::{Replay, Target, Write, decode_file, replay_file, slices};
 use super::withheld::{JOBS, forks, integer};
@@ -14,6 +14,7 @@ use crate::regions::group::Group;
 use crate::regions::shared_state::take_over_from_east;
 use crate::regions::{EAST, NORTH, WEST};
 use crate::replica::{Replica, START_MS, TERM, restore};
+use crate::shards::{drive, steps};
 
 fn before_replay(shared: &str, lost: &str, newer: &str) -> (Fork, Vec<Write>) {
     Fork::before_replay(&parse(shared), &parse(lost), &parse(newer))
@@ -334,10 +335,49 @@ fn a_snapshot_behind_a_gap_does_not_pass_for_the_fork() {
 
 #[test]
 fn below_cluster_version_9_only_a_changed_user_is_withheld() {
-    for newer in ["", "ACL SETUSER app >new"] {
+    for newer in ["", "ACL SETUSER app off"] {
         let file = file_after(at_version_8("ACL SETUSER app on"), "ACL DELUSER app", LostWrites::new);
         let mut target = at_version_8(&format!("ACL SETUSER app on; {newer}"));
         assert_eq!(reported(&file, &mut target).is_empty(), newer.is_empty());
         assert_eq!(target.keyspace.users().iter().all(|user| **user.name() != *b"app"), newer.is_empty());
     }
+}
+
+#[test]
+fn the_list_of_deletions_takes_a_small_part_of_maxmemory() {
+    let (lost, newer) = writes_of_new_keys();
+    let deleted = String::from_iter((0..10_000).map(|n| format!(" {n}")));
+    for (maxmemory, has_list) in [(20_000_000, true), (5_000_000, false)] {
+        let shared = format!("ONCE; \0directory.set config.maxmemory {maxmemory}");
+        let (mut fork, file) = before_replay(&shared, &lost, &format!("{newer}; DEL{deleted}"));
+        assert_eq!(replay_file(&file, &mut fork, &[false]).len() == 1, has_list);
+        assert_eq!(fork.read("EXISTS k0"), ":0");
+    }
+}
+
+#[test]
+fn a_part_of_a_transaction_over_several_logs_is_withheld() {
+    let tid = TxnId { node: 1, start: 1, n: 1 };
+    let lost = [drive("hold", tid, &[b"0", b"1", b"0"]), drive("part", tid, &[b"1", &steps(&["INCR n"])])];
+    let (mut fork, file) = Fork::before_replay(&[], &lost, &[]);
+    assert!(reported(&file, &mut fork).contains("several logs"));
+    assert_eq!(fork.read("EXISTS n"), ":0");
+}
+
+#[test]
+fn a_void_request_is_withheld_if_its_retry_may_be_forgotten() {
+    let mut group = Group::new(2);
+    let session = group.run(WEST, "ONCE");
+    let request = |n| format!("ONCE {session} {n} INCR home:{n}");
+    group.settle();
+    group.cut(EAST, WEST);
+    group.run(EAST, &request(900));
+    group.pass(2000, 100);
+    let file = take_over_from_east(&mut group);
+
+    for n in [1, 900, 2000] {
+        run(&mut group, &request(n));
+    }
+    assert!(reported(&file, &mut group).contains("does not know"));
+    assert_eq!(group.run(WEST, "GET home:900"), r#""1""#);
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use quorate_env::{Env, clock};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch::BatchReader;
-use quorate_keyspace::lost_writes::{Commands, LostWrites, untranslated};
+use quorate_keyspace::lost_writes::{Commands, ForkPoint, LostWrites, untranslated};
 use quorate_keyspace::regions::Regions;
 use quorate_keyspace::{DATABASES_DEFAULT, Keyspace, NoHost};
 use quorate_log::{Entry, IndexTerm, Log, Recovery, SalvagedEntry, salvage};
@@ -91,14 +91,13 @@ impl<'a> History<'a> {
             if replay.is_none() {
                 replay = self.snapshot_at(entry.index - 1)?.map(|state| fork.resume(state, clock::wall_ms()));
             }
-            has_commands = has_commands || !commands_of(&entry).is_empty();
+            has_commands = has_commands || !commands_of(&entry, &fork).is_empty();
             match replay.as_mut().and_then(|replay| replay.apply(entry.index, entry.term, batch_of(&entry))) {
                 Some(writes) => file.add_all(writes, false)?,
                 None => {
                     is_complete = false;
-                    let writes = commands_of(&entry).into_iter().map(|commands| fork.annotate(commands));
                     // A command does not block inside a transaction.
-                    file.add_all(Vec::from_iter(writes), true)?;
+                    file.add_all(commands_of(&entry, &fork), true)?;
                 }
             }
         }
@@ -185,8 +184,8 @@ fn batch_of(entry: &Entry) -> Option<&[u8]> {
 }
 
 /// The clients' commands in an entry, whether or not they had an effect.
-fn commands_of(entry: &Entry) -> Vec<Commands> {
+fn commands_of(entry: &Entry, fork: &ForkPoint) -> Vec<Commands> {
     let Some(Ok((_, mut reader))) = batch_of(entry).map(BatchReader::new) else { return Vec::new() };
-    let elements = std::iter::from_fn(|| Some(untranslated(&reader.next_element().ok()??)));
+    let elements = std::iter::from_fn(|| Some(untranslated(&reader.next_element().ok()??, fork)));
     elements.filter(|commands| !commands.is_empty()).collect()
 }
