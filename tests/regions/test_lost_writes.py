@@ -262,6 +262,7 @@ def test_the_recovery_of_a_damaged_log_saves_the_writes_behind_the_damage(make_c
     for key in ("before", "DAMAGED", "behind", "last"):
         node.call("SET", key, 1)
     node.call("EVAL", "redis.call('DEL', 'before')", 1, "other")
+    node.call("ONCE", node.call("ONCE"), 1, "INCR", "maybe-retried")
     node.kill()
     for segment in node.folder.glob("log/*.log"):
         segment.write_bytes(segment.read_bytes().replace(b"DAMAGED", b"damaged"))
@@ -270,7 +271,8 @@ def test_the_recovery_of_a_damaged_log_saves_the_writes_behind_the_damage(make_c
     node.restart()
     assert node.call("KEYS", "*") == [b"before"]
     code, text = run("replay", node.folder / "lost-writes-1-incomplete.resp", "--addr", f"127.0.0.1:{node.port}")
-    assert code == 1 and "withheld writes: 1" in text and "data that it does not name" in text, text
+    assert code == 1 and "withheld writes: 2" in text and "data that it does not name" in text, text
+    assert "may have retried" in text and not node.call("EXISTS", "maybe-retried")
     assert node.call("MGET", "before", "DAMAGED", "behind", "last") == [b"1", None, b"1", b"1"]
 
 

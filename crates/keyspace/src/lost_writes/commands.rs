@@ -12,7 +12,7 @@ use crate::command::{Change, Command, Effects, Nested, Props, Repeat, named};
 use crate::entry::batch::{Element, Step};
 use crate::psync::documents::JsonLines;
 use crate::state::deferred_effects::DbKey;
-use crate::state::footprint::{Footprint, Usage};
+use crate::state::footprint::{Footprint, Hazard, Usage};
 use crate::state::keyspace::{DATABASES_SETTING, Keyspace};
 use crate::state::renames::RENAMES_PREFIX;
 use crate::state::users::PASSWORD_SETTING;
@@ -151,7 +151,9 @@ fn settings_of<'a>(args: &[&'a [u8]]) -> impl Iterator<Item = Vec<&'a [u8]>> {
 pub fn untranslated(element: &Element<'_>, fork: &super::ForkPoint) -> Commands {
     let mut effects = Commands::new();
     let mut has_script = false;
+    let mut has_once = false;
     let mut add = |db: usize, args: &[&[u8]]| {
+        has_once |= named(args).is_some_and(|command| command.nested == Nested::Once);
         let args = unwrap_once(args);
         has_script |= named(args).is_some_and(Command::is_script);
         let needs_token = named(args).is_some_and(|command| {
@@ -181,6 +183,7 @@ pub fn untranslated(element: &Element<'_>, fork: &super::ForkPoint) -> Commands 
     let mut footprint = Footprint::of_encoded(&effects);
     footprint.fork = fork.0.clone();
     footprint.is_unbounded |= has_script;
+    footprint.hazards.extend(has_once.then_some(Hazard::UnknownRetry));
     if let Element::Transaction { watches, .. } = element {
         for watch in watches {
             footprint.keys.entry((watch.db, watch.key.into())).or_default().is_checked = true;

@@ -81,6 +81,7 @@ pub(crate) enum Hazard {
     UnnamedReads,
     SeveralLogs,
     Oversized,
+    UnknownRetry,
 }
 
 /// A job as it was at the fork.

@@ -169,6 +169,7 @@ impl Hazard {
         match self {
             Self::UnnamedReads => "it has read keys that it does not name",
             Self::SeveralLogs => "it is a part of a transaction over several logs",
+            Self::UnknownRetry => "it is a ONCE request that its client may have retried",
             Self::Oversized => {
                 "it is too large for a transaction, so stop the clients of its keys before you apply it"
             }
