@@ -24,7 +24,7 @@ fn find(bug: Bug, promise: Promise, first: u64) {
 #[test]
 #[ignore = "make operator-bugs"]
 fn the_operator_finds_a_lost_log_tail() {
-    find(Bug::LostTailIsTrusted, Promise::NoLostAck, 135);
+    find(Bug::LostTailIsTrusted, Promise::NoLostAck, 162);
 }
 
 #[test]
@@ -47,7 +47,7 @@ fn the_operator_finds_nodes_that_serve_after_they_were_given_up() {
 
 #[test]
 fn the_operator_finds_repeated_tokens() {
-    find(Bug::ForkRepeatsTokens, Promise::TokensGrow, 84);
+    find(Bug::ForkRepeatsTokens, Promise::TokensGrow, 120);
 }
 
 #[test]
@@ -59,11 +59,11 @@ fn the_operator_finds_an_older_copy_that_votes_after_a_restart() {
 #[test]
 #[ignore = "make operator-bugs"]
 fn the_operator_finds_an_older_copy_that_is_a_second_writer() {
-    find(Bug::CopyIsNotInformed, Promise::OneWriter, 6);
+    find(Bug::CopyIsNotInformed, Promise::OneWriter, 63);
 }
 
 #[test]
 #[ignore = "make operator-bugs"]
 fn the_operator_finds_backups_that_join_two_histories() {
-    find(Bug::BackupTrustsIndex, Promise::Restorable, 1);
+    find(Bug::BackupTrustsIndex, Promise::Restorable, 2);
 }
