@@ -53,7 +53,7 @@ impl FromLua for Arg {
 
     /// `mlua` calls this only for a missing argument, and passes nil.
     fn from_lua_arg(value: Value, _: usize, _: Option<&str>, _: &Lua) -> mlua::Result<Self> {
-        Ok(if value.is_nil() { Self::Missing } else { Self::Given(value) })
+        Ok(if matches!(value, Value::Nil) { Self::Missing } else { Self::Given(value) })
     }
 }
 
@@ -66,7 +66,7 @@ impl FromLua for Next {
     }
 
     fn from_lua_arg(value: Value, _: usize, _: Option<&str>, lua: &Lua) -> mlua::Result<Self> {
-        if value.is_nil() { Ok(Self(Arg::Missing)) } else { Self::from_lua(value, lua) }
+        if matches!(value, Value::Nil) { Ok(Self(Arg::Missing)) } else { Self::from_lua(value, lua) }
     }
 }
 

@@ -26,8 +26,10 @@ pub fn put_oversized_reply(out: &mut Vec<u8>, bytes: usize) {
 }
 
 /// The size of the reply that a placeholder stands for. `None` for any other reply.
+#[inline]
 pub(super) fn oversized_len(reply: &[u8]) -> Option<usize> {
-    Some(usize::from_le_bytes(reply.strip_prefix(&[OVERSIZED])?.try_into().ok()?))
+    let [OVERSIZED, size @ ..] = reply else { return None };
+    Some(usize::from_le_bytes(size.try_into().ok()?))
 }
 
 scoped_thread_local!(

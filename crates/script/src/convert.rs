@@ -31,16 +31,20 @@ pub(super) fn to_lua(lua: &Lua, reply: &[u8], resp3: bool) -> mlua::Result<Resul
 
 /// The fast path for a short integer reply.
 pub(super) fn number(reply: &[u8]) -> Option<Value> {
-    let line = reply.strip_prefix(b":")?.strip_suffix(b"\r\n").filter(|line| line.len() < 15)?;
-    parse_i64(line).map(|n| Value::Number(n as f64))
+    match reply {
+        [b':', line @ .., b'\r', b'\n'] if line.len() < 15 => {
+            parse_i64(line).map(|n| Value::Number(n as f64))
+        }
+        _ => None,
+    }
 }
 
 /// The fast path for a bulk string reply that is valid UTF-8.
 pub(super) fn text(reply: &[u8]) -> Option<&str> {
-    let rest = reply.strip_prefix(b"$")?;
-    let body = &rest[memchr::memchr(b'\n', rest)? + 1..];
+    let [b'$', rest @ .., b'\r', b'\n'] = reply else { return None };
     // `$-1` has no body, so it fails here.
-    str::from_utf8(body.strip_suffix(b"\r\n")?).ok()
+    let header_end = rest.iter().position(|byte| *byte == b'\n')?;
+    str::from_utf8(&rest[header_end + 1..]).ok()
 }
 
 /// The fast path for other bulk strings and for status replies.

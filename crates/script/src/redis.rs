@@ -107,7 +107,9 @@ fn add_calls(lua: &Lua, redis: &Table, shared: &Rc<SharedState>, limit: MemoryLi
             lua.create_function(
                 move |lua, (a, b, c, d, Next(next), rest): (Arg, Arg, Arg, Arg, Next, MultiValue)| {
                     let first = [&a, &b, &c, &d, &next].into_iter().map_while(Arg::given);
-                    call(lua, protected, first.chain(&rest), &state, limit)
+                    // An iterator of `rest` is costly to create, even if it is empty.
+                    let further = (0..rest.len()).map(|at| &rest[at]);
+                    call(lua, protected, first.chain(further), &state, limit)
                 },
             )
         } else {

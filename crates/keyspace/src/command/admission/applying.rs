@@ -94,6 +94,7 @@ impl Keyspace {
     }
 
     /// The real name of the command that a script calls. `None`: the name is not renamed.
+    #[inline]
     pub(crate) fn real_name(&self, args: &[&[u8]]) -> Result<Option<Vec<u8>>, CommandError> {
         let applying = ApplyCaller { keyspace: self, user: self.caller };
         let line = applying.renames().line(&args[..args.len().min(1)])?;

@@ -170,6 +170,7 @@ impl<'a> Reply<'a> {
     }
 
     /// Removes the size limit at cluster versions that have none.
+    #[inline]
     pub(crate) fn bounded(self, level: &Behaviour) -> Self {
         Self { bytes_left: self.bytes_left.filter(|_| level.bounds_replies), ..self }
     }

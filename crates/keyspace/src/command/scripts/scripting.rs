@@ -87,6 +87,7 @@ fn eval_sha(ctx: &mut WriteCtx<'_>, read_only: bool, reply: &mut Reply<'_>) -> O
 type Words<'a> = (&'a [&'a [u8]], &'a [&'a [u8]]);
 
 /// The keys and the arguments of a script or a function.
+#[inline]
 pub(crate) fn keys_and_args<'a>(
     words: &'a [&'a [u8]],
     not_a_number: CommandError,
@@ -245,7 +246,7 @@ pub(crate) fn failure(failed: &ScriptError, name: &str) -> CommandError {
 
 /// Whether a script has no shebang, and therefore declares no flags.
 pub(crate) fn lacks_shebang(source: &[u8]) -> bool {
-    !source.starts_with(b"#!")
+    !matches!(source, [b'#', b'!', ..])
 }
 
 /// Whether a script's shebang declares `no-writes`.
