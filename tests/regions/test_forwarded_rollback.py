@@ -1,13 +1,12 @@
 """`QUORATE REGION WAIT` after the home of a forwarded write has restarted, before any other region had that write (R206)."""
 
 import contextlib
-import time
 
 import pytest
 from cluster import eventually
 from injection import require_bug
 from lossy_relay import LossyRelay
-from test_active_regions import group, merge, region  # noqa: F401
+from test_active_regions import group, merge, order, region  # noqa: F401
 from test_group_histories import copy_volume, roll_back, start
 
 pytestmark = pytest.mark.slow_elections
@@ -17,16 +16,16 @@ WAIT = ("QUORATE", "REGION", "WAIT", 1, 0)
 
 
 @pytest.fixture
-def regions(region):
-    """West forwards writes to east, but gets none of the changesets since the copy of east's volume."""
-    east, west = region("east"), region("west")
+def regions(region, request):
+    """West forwards writes to east, but gets none of the changesets since the copy of east's volume. Nor does any further region."""
+    east, west, *further = [region(name) for name in ["east", "west", *getattr(request, "param", [])]]
     host, port = east.link.address.split(":")
     with contextlib.closing(LossyRelay((host, int(port)))) as relay:
         east.args += ["--set", f"region-addresses={relay.address}"]
         east.call("CONFIG", "SET", "region-addresses", relay.address)
-        group(east, west)
+        group(east, west, *further)
         east.call("RPUSH", "home:list", "job")
-        merge(east, west)
+        merge(east, west, *further)
         relay.drop_replies(b"PULL")
         copy_volume(east)
         eventually(lambda: west.call("EXISTS", "home:list") and any(link.drops_replies for link in relay.links), "west has reconnected")
@@ -65,13 +64,41 @@ def test_the_number_of_a_changeset_alone_would_confirm_a_lost_write(regions):
 
 def test_wait_confirms_a_write_that_has_survived_a_crash_of_its_home(regions):
     east, west, relay = regions
-    # The changesets that west lacks must include a pause.
-    east.stop()
-    time.sleep(1.3)
-    east.cont()
     with west.connect(60) as client:
         client.call("SET", "home:a", 1)
         east.kill()
         start(east)
         relay.restore()
         assert client.call(*WAIT) == 1
+
+
+def test_wait_confirms_writes_whose_digests_their_home_has_forgotten(regions):
+    east, west, relay = regions
+    with west.connect(60) as plain, west.connect(60) as blocking, east.connect(60) as local:
+        plain.call("SET", "home:a", 1)
+        blocking.call("BLPOP", "home:list", 0)
+        for _ in range(4200):
+            local.call("INCR", "home:n")
+        relay.restore()
+        assert [client.call(*WAIT) for client in (plain, blocking)] == [1, 1]
+
+
+def test_a_pipeline_continues_after_a_blocking_write_under_watch(regions):
+    _, west, relay = regions
+    with west.connect(60) as client:
+        replies = client.pipeline([("WATCH", "home:a"), ("BLPOP", "home:list", 0), ("PING",)])
+        assert replies == ["OK", [b"home:list", b"job"], "PONG"]
+        relay.restore()
+        assert client.call(*WAIT) == 1
+
+
+@pytest.mark.parametrize("regions", [["north"]], indirect=True)
+def test_wait_does_not_confirm_a_void_blocking_write(regions):
+    east, west, _ = regions
+    with west.connect(60) as client:
+        client.call("BLPOP", "home:list", 0)
+        client.call("EXISTS", "home:list")
+        east.kill()
+        order(west, "TAKEOVER", "east")
+        eventually(lambda: west.call("LLEN", "home:list") == 1, "west is the home")
+        assert client.call(*WAIT) == 0

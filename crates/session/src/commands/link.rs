@@ -10,13 +10,15 @@
 //! | `FOR address previews` | OK. Names that client for the audit log. `previews` is 1 for the console |
 //! | `SCRIPT source` | OK, once the script is cached |
 //! | `POSITION [CURRENT]` | the number of the changeset that will contain all writes that this node has applied, or all so far |
-//! | `DIGEST [index]` | the index and the running digest of that entry, or of the last applied one; nothing if the digest is unknown |
+//! | `DIGEST` | the index, the running digest and the checksum of the last applied entry |
+//! | `HAS index digest checksum ...` | for each such entry, 1 if this node can show that its log has it |
 //! | `USAGE LRU\|LFU db key ...` | how little this node uses each key |
 //! | `DESCRIBE` | the cluster version, and whether clients need no password |
 //! | `ADD name cluster databases address ...` | the ID of a new region, once its copy is ready |
 //! | `COPY` | the next bytes of that copy, or none at its end; the time that the caller's clock must pass first |
 //!
-//! Release b60eeed replies to `MEMBER`, `FOR`, `CURRENT`, `USAGE` and `DESCRIBE` with a syntax error. Releases before 0.3.0 do so to `DIGEST`.
+//! Release b60eeed replies to `MEMBER`, `FOR`, `CURRENT`, `USAGE` and `DESCRIBE` with a syntax error. Releases before 0.3.0 do so to
+//! `DIGEST` and `HAS`.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -36,7 +38,7 @@ use quorate_resp::Protocol;
 use super::table::Task;
 use super::{active_regions, save};
 use crate::connection::Connection;
-use crate::connection::link::Copying;
+use crate::connection::link::{Copying, EntryId};
 use crate::dispatch::{LOADING, WITNESS};
 use crate::node::Node;
 use crate::node::call::Call;
@@ -102,8 +104,8 @@ pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
             Ok(()) => position(&node, &connection),
             Err(_) => Err(Failure::NoQuorum.error()),
         },
-        [b"DIGEST"] => digest(&node, &connection, None).await,
-        [b"DIGEST", index] => digest(&node, &connection, Some(index)).await,
+        [b"DIGEST"] => return reply_numbers(&connection, &last_entry(&node)),
+        [b"HAS", ref entries @ ..] => has_entries(&node, &connection, entries).await,
         [b"USAGE", kind, ref keys @ ..] => usage(&node, &connection, kind == b"LFU", keys),
         [b"DESCRIBE"] => {
             let level = node.replica.with_keyspace(|k| k.level().level);
@@ -196,15 +198,36 @@ fn position(node: &Node, connection: &Connection) -> Outcome {
     Ok(())
 }
 
-async fn digest(node: &Node, connection: &Connection, index: Option<&[u8]>) -> Outcome {
-    let index = index.map_or_else(|| Ok(node.replica.with_keyspace(Keyspace::index)), number)?;
-    match node.replica.own_position(index).await {
-        OwnPosition::Lagging => return Err(Failure::NoQuorum.error()),
-        OwnPosition::Applied { digest: Some(digest), .. } => {
-            reply_numbers(connection, &[index, digest].map(u64::cast_signed))
-        }
-        OwnPosition::Applied { digest: None, .. } | OwnPosition::BeyondEnd => reply_numbers(connection, &[]),
+/// The checksum of a log entry. It is known for longer than its digest, unless the log was just compacted.
+fn checksum_at(node: &Node, index: u64) -> Option<i64> {
+    let consensus = node.replica.consensus();
+    let (_, checksum) = consensus.log().term_and_checksum(consensus.shard(), index)?;
+    Some(checksum.into())
+}
+
+fn last_entry(node: &Node) -> EntryId {
+    let (index, digest) = node.replica.with_keyspace(|k| (k.index(), k.digest()));
+    // A blank entry has the checksum 0 in every history.
+    let checksum = checksum_at(node, index).filter(|checksum| *checksum != 0);
+    [index.cast_signed(), digest.cast_signed(), checksum.unwrap_or(-1)]
+}
+
+async fn has_entries(node: &Node, connection: &Connection, words: &[&[u8]]) -> Outcome {
+    // This node may be the only one of its region that was not rolled back.
+    timeout(LINK_TIMEOUT, node.replica.catch_up()).await.map_err(|_| Failure::NoQuorum.error())?;
+    let applied = node.replica.with_keyspace(Keyspace::index);
+
+    let mut answers = Vec::new();
+    for [index, digest, checksum] in words.as_chunks().0 {
+        let index = number(index)?;
+        let has_entry = index <= applied
+            && match node.replica.own_position(index).await {
+                OwnPosition::Applied { digest: Some(own), .. } => own.cast_signed() == number::<i64>(digest)?,
+                _ => checksum_at(node, index) == Some(number(checksum)?),
+            };
+        answers.push(has_entry.into());
     }
+    reply_numbers(connection, &answers);
     Ok(())
 }
 

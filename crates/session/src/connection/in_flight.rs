@@ -193,8 +193,7 @@ pub(crate) struct LogPosition {
     /// For each group and active-active region to which writes were forwarded: the changeset that has them, unless that is unknown.
     pub(crate) forwarded: std::cell::RefCell<std::collections::BTreeMap<(u64, u32), Option<u64>>>,
     /// The forwarded writes that a rollback of their home may still have dropped.
-    pub(crate) receipts:
-        std::cell::RefCell<std::collections::BTreeMap<super::link::Route, super::link::Receipt>>,
+    pub(crate) receipts: std::cell::RefCell<super::link::Receipts>,
     /// The last value of `written` for which `QUORATE REGION WAIT` has reported that the write may be void.
     pub(crate) reported_void: Cell<u64>,
     /// The value of `written` when a write was last found void, unless the connection has forwarded another since.

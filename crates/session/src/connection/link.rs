@@ -44,22 +44,38 @@ impl super::Connection {
     }
 }
 
-/// The way that forwarded writes have taken.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Route {
-    pub(crate) group: u64,
-    pub(crate) region: quorate_keyspace::regions::RegionId,
-    /// The ID of the link. `None` stands for several.
-    pub(crate) link: Option<u64>,
+/// The index, the running digest and the checksum of a log entry, as `QUORATE LINK DIGEST` tells them.
+pub(crate) type EntryId = [i64; 3];
+
+/// What is known of forwarded writes in the history of their home.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Standing {
+    /// The home has not told their position yet.
+    Acknowledged,
+    /// No changeset after `last` has any of them, and the entry covers them. A home before release 0.3.0 tells no entry.
+    Placed {
+        last: u64,
+        entry: Option<EntryId>,
+    },
+    /// No rollback has dropped them from their changesets.
+    Verified,
+    MayBeLost,
 }
 
-/// Where forwarded writes are in the history of their home.
-#[derive(Clone, Copy)]
+/// The writes that a client has forwarded over one link.
 pub(crate) struct Receipt {
-    /// The first changeset that this region lacked when it sent them.
+    /// The group, this region and their home.
+    pub(crate) route: (u64, u32, u32),
+    /// The first changeset of their home that this region lacked when it sent them.
     pub(crate) first: u64,
-    /// No later changeset has any of them. `None` if the home has not told.
-    pub(crate) last: Option<u64>,
-    /// The index and the running digest of a log entry that covers them.
-    pub(crate) entry: Option<(u64, u64)>,
+    pub(crate) standing: std::cell::Cell<Standing>,
+}
+
+/// The forwarded writes of a client that are not verified.
+#[derive(Default)]
+pub(crate) struct Receipts {
+    /// By the ID of the link.
+    pub(crate) open: std::collections::BTreeMap<u64, std::rc::Rc<Receipt>>,
+    /// One may be lost, which `QUORATE REGION WAIT` has not reported yet.
+    pub(crate) has_loss: bool,
 }

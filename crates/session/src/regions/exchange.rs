@@ -15,8 +15,6 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// After a slice of a rebuild, the loop pauses for this fraction of its duration, up to a maximum. The writes that have waited for the
 /// slice then commit before the next one.
 const PAUSE: (u32, Duration) = (8, Duration::from_millis(4));
-/// A restarted node proposes no exchange for this long. If it was rolled back, even within a second, the other regions thus see a pause (R206).
-const RESTART_DELAY: Duration = Duration::from_millis(1300);
 /// The void changesets in one entry.
 const VOID_BYTES_MAX: usize = 256 << 10;
 
@@ -43,10 +41,6 @@ impl Slices {
 
 /// Runs while this node leads an active-active region.
 pub(super) async fn lead(node: &Rc<Node>) {
-    if node.replica.consensus().identity().start() > 1 && !node.has_forked_timeline() {
-        clock::sleep_until(node.started + RESTART_DELAY).await;
-    }
-
     let (feeds, mut tasks, mut last) = (Rc::new(Feeds::default()), Tasks::default(), Instant::now());
     let (leads_for, mut last_backlog) = (node.with_regions(Regions::identity), 0);
     let mut slices = Slices { bytes: Slices::BYTES_MIN, latency: Slices::WORK_MAX };

@@ -19,13 +19,11 @@ use quorate_replica::Client;
 use quorate_resp::Protocol;
 
 use super::link::{LINK_TIMEOUT, Link, put_request};
-use super::rollback::parse_entry;
-use crate::connection::link::{Receipt, Route};
+use super::pool::{return_link, take_link};
+use super::rollback::{Unplaced, parse_entry};
 use crate::connection::{Connection, Lane};
 use crate::node::Node;
 
-/// The most idle links to one region.
-const IDLE_LINKS_MAX: usize = 64;
 /// A larger reply is relayed in parts of this size, and a larger command is not copied into its batch.
 const PART_BYTES: usize = 1 << 20;
 /// Stands for no time limit.
@@ -118,22 +116,28 @@ impl Forwarding {
             }
             Watching::No | Watching::Begins => take_link(&node, pool).await,
         };
+        let keeps_link = matches!(watching, Watching::Begins | Watching::Continues);
         let relaying = async {
             let mut link = link?;
+            let mut unplaced = None;
             while !self.waiting.borrow().is_empty() {
                 batch = self.waiting.take();
-                relay(&node, &client, &mut link, (region, table), &mut batch).await?;
+                // Nothing may yield after the last reply: the session would spin until this task ends.
+                unplaced = relay(&node, &client, &mut link, (region, table), &mut batch, keeps_link).await?;
             }
-            io::Result::Ok(link)
+            io::Result::Ok((link, unplaced))
         };
         match relaying.await {
-            Ok(link) if matches!(watching, Watching::Begins | Watching::Continues) => {
-                *self.watch_link.borrow_mut() = Some(link)
-            }
-            Ok(link) => {
-                let mut idle = node.regions.idle.borrow_mut();
-                let idle = idle.entry(pool).or_default();
-                idle.extend((idle.len() < IDLE_LINKS_MAX).then_some(link));
+            Ok((link, _)) if keeps_link => *self.watch_link.borrow_mut() = Some(link),
+            Ok((link, None)) => return_link(&node, pool, link),
+            // The client's next command need not wait for the position.
+            Ok((mut link, receipt)) => {
+                tokio::task::spawn_local(async move {
+                    ask_position(&mut link);
+                    if place(&node, &mut link, receipt).await.is_ok() {
+                        return_link(&node, pool, link);
+                    }
+                });
             }
             Err(error) => {
                 if watching == Watching::Begins {
@@ -177,25 +181,17 @@ impl Forwarding {
     }
 }
 
-async fn take_link(node: &Node, pool @ (.., region): (u64, RegionId, RegionId)) -> io::Result<Link> {
-    node.regions.idle.borrow_mut().retain(|(group, me, _), _| (*group, *me) == (pool.0, pool.1));
-    let take_idle = || node.regions.idle.borrow_mut().get_mut(&pool)?.pop();
-    match std::iter::from_fn(take_idle).find_map(|mut link| link.is_usable(node).then_some(link)) {
-        Some(link) => Ok(link),
-        None => {
-            Ok(Link::connect_to_region(node, &node.addresses_of(|other| other == region), region).await?.0)
-        }
-    }
-}
-
 /// Sends a batch and relays its replies. The commands that remain in `batch` after an error have no reply.
+///
+/// After a blocking write, it returns the receipt for which the home must still be asked, unless the client keeps the link.
 async fn relay(
-    node: &Node,
+    node: &Rc<Node>,
     client: &Connection,
     link: &mut Link,
     (region, table): (RegionId, TableId),
     batch: &mut VecDeque<Forwarded>,
-) -> io::Result<()> {
+    keeps_link: bool,
+) -> io::Result<Option<Unplaced>> {
     let protocol = if client.protocol.get() == Protocol::Resp3 { 3 } else { 2 };
     let uses_copies = batch.iter().any(|command| command.uses_copies);
     if uses_copies {
@@ -240,8 +236,7 @@ async fn relay(
     }
     let (group, first) =
         node.with_regions(|regions| (regions.group(), regions.applied_of(region) + 1)).unwrap_or_default();
-    let route = Route { group, region, link: Some(link.id) };
-    let mut open_receipt = Some(Receipt { first, last: None, entry: None });
+    let mut receipt = None;
 
     // An invalidation must not overtake the value that it is for.
     client.write_deferred(&mut Vec::new(), &mut |_| ());
@@ -264,11 +259,18 @@ async fn relay(
         if bytes.windows(b"-NOSCRIPT".len()).take(1 << 10).any(|word| word == b"-NOSCRIPT") {
             link.scripts.clear();
         }
-        if let Some(receipt) = open_receipt.take_if(|_| command.may_write) {
-            node.note_receipt(client, route, receipt);
+        let is_unserved =
+            command.may_block && matches!(bytes[..], [b'-' | b'_', ..] | [b'*' | b'$', b'-', ..]);
+        if command.may_write && !is_unserved && receipt.is_none() {
+            receipt = Some(client.position.receipts.borrow_mut().add((group, me, region), link.id, first));
         }
         let caught_up = if may_write && batch.len() == 1 {
-            follow_writes(node, client, link, (route, first), (!may_block, reads_back)).await
+            let must_ask = reads_back || (keeps_link && receipt.is_some());
+            if may_block && must_ask {
+                ask_position(link);
+            }
+            follow_writes(node, client, link, region, &mut receipt, (!may_block || must_ask, reads_back))
+                .await
         } else {
             Ok(())
         };
@@ -277,15 +279,37 @@ async fn relay(
         batch.pop_front();
         caught_up?;
     }
-    Ok(())
+    Ok(receipt)
 }
 
-/// Appends the requests whose replies [`follow_writes`] reads.
+/// Appends the requests whose replies [`place`] reads.
 fn put_position(request: &mut Vec<u8>, link: &Link) {
     put_request(request, &[b"POSITION"]);
     if link.tells_digests {
         put_request(request, &[b"DIGEST"]);
     }
+}
+
+fn ask_position(link: &mut Link) {
+    let mut request = Vec::new();
+    put_position(&mut request, link);
+    link.send(request);
+}
+
+/// Receives the position of a link's writes. Returns the number of their changeset.
+async fn place(node: &Rc<Node>, link: &mut Link, receipt: Option<Unplaced>) -> io::Result<u64> {
+    let number = link.receive_result(LINK_TIMEOUT).await?.as_int().unwrap_or(0).unsigned_abs();
+    let mut entry = None;
+    if link.tells_digests {
+        let reply = link.receive(LINK_TIMEOUT).await?;
+        link.tells_digests = reply.as_error() != Some(CommandError::SYNTAX.text());
+        entry = parse_entry(&reply);
+    }
+
+    if let Some(receipt) = receipt.filter(|_| entry.is_some() || !link.tells_digests) {
+        receipt.place(node, number, entry);
+    }
+    Ok(number)
 }
 
 /// Appends the request that names the client, if the home needs it. Returns whether it does.
@@ -349,32 +373,20 @@ async fn wait_for_room(node: &Node, client: &Connection, link: &mut Link) -> io:
 /// Records in which changeset the writes of a batch are. With `reads_back`, it waits until this node has applied them, so that the client
 /// reads them here. A lagging region gives up.
 async fn follow_writes(
-    node: &Node,
+    node: &Rc<Node>,
     client: &Connection,
     link: &mut Link,
-    (route @ Route { region, .. }, first): (Route, u64),
+    region: RegionId,
+    receipt: &mut Option<Unplaced>,
     (has_asked, reads_back): (bool, bool),
 ) -> io::Result<()> {
     node.note_forwarded(client, region, None);
     if !has_asked {
-        if !reads_back {
-            return Ok(());
-        }
-        let mut request = Vec::new();
-        put_position(&mut request, link);
-        link.send(request);
+        return Ok(());
     }
 
-    let number = link.receive_result(LINK_TIMEOUT).await?.as_int().unwrap_or(0).unsigned_abs();
+    let number = place(node, link, receipt.take()).await?;
     node.note_forwarded(client, region, Some(number));
-    let mut entry = None;
-    if link.tells_digests {
-        let reply = link.receive(LINK_TIMEOUT).await?;
-        link.tells_digests = reply.as_error() != Some(CommandError::SYNTAX.text());
-        entry = parse_entry(&reply);
-    }
-    node.note_receipt(client, route, Receipt { first, last: Some(number), entry });
-
     if reads_back {
         node.wait_for_changeset(region, number).await;
     }

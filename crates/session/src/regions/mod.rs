@@ -8,6 +8,7 @@
 //! | `feeds` | fetching changesets from their region, through a third one, or from the nodes of this region |
 //! | `exchange` | the leader's loop that proposes exchanges |
 //! | `forward` | sending a client's commands to the home region of their keys |
+//! | `pool` | the idle links for that |
 //! | `positions` | in which changeset a forwarded write is |
 //! | `rollback` | whether its home has lost a forwarded write |
 //! | `eviction` | asking the other regions before a shared key is evicted |
@@ -21,6 +22,7 @@ mod feeds;
 pub(crate) mod forward;
 pub(crate) mod identity;
 pub(crate) mod link;
+mod pool;
 mod positions;
 mod removal;
 mod rollback;
@@ -28,7 +30,7 @@ pub(crate) mod status;
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
-use std::rc::Rc;
+use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,6 +38,7 @@ use quorate_env::{Random, clock};
 use quorate_keyspace::CommandError;
 use quorate_keyspace::regions::{COMMAND, Placement, RegionId, Regions, Request};
 
+use crate::connection::link::Receipt;
 use crate::node::Node;
 use crate::node::call::Call;
 use link::Link;
@@ -49,8 +52,10 @@ const CHANGESET_WAIT: Duration = Duration::from_secs(2);
 /// The state of a node that is not replicated.
 pub(crate) struct RegionService {
     pub(crate) random: Arc<dyn Random>,
-    /// Idle links for forwarded commands, by the group, this region and the other one.
-    idle: RefCell<BTreeMap<(u64, RegionId, RegionId), Vec<Link>>>,
+    /// Idle links for forwarded commands.
+    idle: RefCell<BTreeMap<pool::Route, Vec<Link>>>,
+    /// The receipts of all clients. Each route has a task that verifies them.
+    unverified: RefCell<BTreeMap<pool::Route, Vec<Weak<Receipt>>>>,
     /// For each group and region, the last changeset with writes that this node has forwarded.
     forwarded: RefCell<BTreeMap<(u64, RegionId), u64>>,
     /// Why the leader last could not fetch from a region.
@@ -70,9 +75,31 @@ pub(crate) struct RegionService {
 
 impl RegionService {
     pub(crate) fn new(random: Arc<dyn Random>) -> Self {
-        let (idle, forwarded, errors, rivals, saving, has_joined, void_index, membership, turnover) =
-            Default::default();
-        Self { random, idle, forwarded, errors, rivals, saving, has_joined, void_index, membership, turnover }
+        let (
+            idle,
+            unverified,
+            forwarded,
+            errors,
+            rivals,
+            saving,
+            has_joined,
+            void_index,
+            membership,
+            turnover,
+        ) = Default::default();
+        Self {
+            random,
+            idle,
+            unverified,
+            forwarded,
+            errors,
+            rivals,
+            saving,
+            has_joined,
+            void_index,
+            membership,
+            turnover,
+        }
     }
 }
 
