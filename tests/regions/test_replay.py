@@ -245,3 +245,14 @@ def test_the_most_complete_file_is_replayed(node, tmp_path):
     code, text = replay(node, tmp_path)
     assert "lost-writes-2.resp: 3 writes, the most complete file" in text and "may have further writes" in text, text
     assert code == 0 and node.call("GET", "n") == b"3"
+
+
+def test_a_key_that_may_have_been_deleted_is_created_on_request(node, tmp_path):
+    for line in ("SET flushed 1", "FLUSHALL", "MSET deleted 1 newer 1", "DEL deleted"):
+        node.call(*line.split())
+    keys = ["flushed", "deleted", "newer"]
+    file = file_of(tmp_path, [("SET", key, "lost") for key in keys])
+    code, text = replay(node, file)
+    assert code == 1 and text.count("--create-missing") == 1 and "withheld writes: 3." in text, text
+    assert "withheld writes: 2." in replay(node, file, "--create-missing")[1]
+    assert node.call("MGET", *keys) == [b"lost", None, b"1"]

@@ -148,7 +148,7 @@ fn settings_of<'a>(args: &[&'a [u8]]) -> impl Iterator<Item = Vec<&'a [u8]>> {
 /// The commands of an element as the client has sent them, for when the state before it is unknown. Those that need a session or a
 /// token of the lost timeline are left out, because they would abort their transaction.
 #[must_use]
-pub fn untranslated(element: &Element<'_>, fork: &super::ForkPoint) -> Commands {
+pub fn untranslated(element: &Element<'_>, fork: &super::ForkPoint, is_in_sequence: bool) -> Commands {
     let mut effects = Commands::new();
     let mut has_script = false;
     let mut has_once = false;
@@ -184,6 +184,7 @@ pub fn untranslated(element: &Element<'_>, fork: &super::ForkPoint) -> Commands 
     footprint.fork = fork.0.clone();
     footprint.is_unbounded |= has_script;
     footprint.hazards.extend(has_once.then_some(Hazard::UnknownRetry));
+    footprint.hazards.extend((!is_in_sequence).then_some(Hazard::OutOfSequence));
     if let Element::Transaction { watches, .. } = element {
         for watch in watches {
             footprint.keys.entry((watch.db, watch.key.into())).or_default().is_checked = true;

@@ -86,6 +86,21 @@ fn is_merged(command: &Command, args: &[&[u8]]) -> bool {
     }
 }
 
+/// The key that MOVE or COPY writes in a database that it names.
+fn destination_of<'a>(command: &Command, args: &[&'a [u8]]) -> Option<(usize, &'a [u8])> {
+    if command.group != Group::Generic || command.effects.change != Change::Create {
+        return None;
+    }
+    match (command.has(Props::COPIES_KEY), args) {
+        (false, [_, key, db]) => Some((number(db)?, key)),
+        (true, [_, _, key, options @ ..]) => {
+            let option = options.windows(2).rfind(|pair| pair[0].eq_ignore_ascii_case(b"DB"))?;
+            Some((number(option[1])?, key))
+        }
+        _ => None,
+    }
+}
+
 impl Footprint {
     /// The footprint of commands that begin in the database `db`.
     #[must_use]
@@ -171,6 +186,9 @@ impl Footprint {
                     false => Usage::Reads,
                 };
                 keys_of(words).for_each(|key| self.add_key(*db, key, usage));
+                if let Some((other_db, key)) = destination_of(command, words) {
+                    self.add_key(other_db, key, Usage::Changes);
+                }
             }
         }
         Some(())

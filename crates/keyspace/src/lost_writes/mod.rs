@@ -86,8 +86,8 @@ impl ForkPoint {
     pub fn resume(&self, keyspace: Keyspace, now_ms: u64) -> LostWrites {
         let mut writes = LostWrites::new(keyspace, now_ms);
         match (&self.0, &mut writes.fork) {
-            // Only the cluster can tell at which version it has forked.
-            (Fork::Unknown, Fork::Timeline { version, .. }) => *version = u64::MAX,
+            // The forks that the cluster knows may all be later ones.
+            (Fork::Unknown, Fork::Timeline { version, .. }) => *version = 0,
             (known, fork) => fork.clone_from(known),
         }
         writes

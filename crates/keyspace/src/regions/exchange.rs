@@ -438,7 +438,6 @@ impl Keyspace {
 
         let version = self.running_version();
         self.observers.regions.iter_mut().for_each(|regions| regions.arrivals.exchanged_version = version);
-        self.keep_listing_deletions();
         Ok(())
     }
 

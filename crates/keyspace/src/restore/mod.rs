@@ -257,8 +257,8 @@ impl Restore {
             (frame::SEARCH_INDEXES, None) => take_search_indexes(keyspace, body)?,
             (frame::WATCH_VERSIONS, None) => take_watch_versions(keyspace, body)?,
             (frame::FORK_VERSIONS, None) => {
-                let (forks, deleted, arrivals) = from_bytes(body)?;
-                keyspace.restore_deletions(forks, deleted);
+                let (deletions, arrivals) = from_bytes(body)?;
+                keyspace.restore_deletions(deletions);
                 self.arrivals = arrivals;
             }
             (frame::SCRIPT, None) => take_script(keyspace, body)?,

@@ -276,7 +276,7 @@ impl Keyspace {
         self.events.changed(db, key);
         let mut record = self.databases[db].remove(hash, key)?;
         self.on_value_taken(db, key, &mut record.value);
-        self.deletions.note(db, hash, version, self.settings.maxmemory);
+        self.note_deletion(db, hash, version);
         self.record_existence_change(db, hash, None, version);
         self.signal_if_gone(db, key, &record.value);
         let expire_at_ms = record.expire_at_ms();
@@ -314,7 +314,8 @@ impl Keyspace {
         let hash = self.hash(key);
         let Some(record) = self.databases[db].remove(hash, key) else { return };
         self.observers.save_old(db, hash, &record, ChangeKind::Removal);
-        self.record_change(Effect::Remove, db, hash);
+        let version = self.record_change(Effect::Remove, db, hash);
+        self.note_deletion(db, hash, version);
         if matches!(record.value, Value::Queue(_) | Value::Stream(_)) {
             self.timers.changed(db, key);
         }
@@ -448,7 +449,7 @@ impl Keyspace {
             // Date the removal to the key's last change: a WATCH that started after the expiry already saw the key as missing.
             let version = self.databases[db].version_of(&record);
             self.databases[db].watch_versions.record(hash, version);
-            self.deletions.note(db, hash, version, self.settings.maxmemory);
+            self.note_deletion(db, hash, version);
             self.counters.expired();
             self.record_effect(Effect::Reclaim, db, hash);
             self.notify_expired(db, key.as_bytes());

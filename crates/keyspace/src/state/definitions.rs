@@ -16,7 +16,7 @@ pub(crate) const SETTING: &str = "setting";
 pub(crate) const LIBRARY: &str = "library";
 pub(crate) const ALIASES: &str = "the list of aliases of";
 
-/// Ends a key of the form `prefix:name:hash`, with the name in hexadecimal.
+/// Ends a key of the form `prefix:name:hash:signature`, with the name in hexadecimal.
 const WATCH_SUFFIX: &str = ":quorate:lost-writes:definition";
 
 pub(crate) fn definition_name(kind: &str, name: &[u8]) -> String {
@@ -58,18 +58,28 @@ impl Keyspace {
         all
     }
 
-    /// The end of the keys that watch a definition as it is now. The hash is keyed, because any user may watch, and texts may be secret.
+    /// The end of the keys that watch a definition as it is now. The hash is keyed, because texts may be secret.
     pub(crate) fn watch_suffix_of(&self, name: &[u8]) -> String {
         let text = self.definitions().remove(&*String::from_utf8_lossy(name));
         let hash = text.map_or(0, |text| self.settings.rules.hash(text.as_bytes()));
-        format!(":{}:{hash:x}{WATCH_SUFFIX}", hex::encode(name))
+        format!(":{}:{hash:x}:{}{WATCH_SUFFIX}", hex::encode(name), self.signature_of(name))
+    }
+
+    /// Such a WATCH costs the size of all definitions during apply. So it needs a signature, which only administrators can ask for.
+    fn signature_of(&self, name: &[u8]) -> String {
+        format!("{:x}", self.settings.rules.hash(&[&self.meta.hash_key, name].concat()))
     }
 
     /// Whether a key stands for a definition that has another text now.
     pub(super) fn has_watched_definition_changed(&self, key: &[u8]) -> bool {
         let Some(fields) = key.strip_suffix(WATCH_SUFFIX.as_bytes()) else { return false };
-        let name = fields.rsplit(|byte| *byte == b':').nth(1).and_then(|name| hex::decode(name).ok());
+        let mut fields = fields.rsplit(|byte| *byte == b':');
+        let (Some(signature), Some(Ok(name))) = (fields.next(), fields.nth(1).map(hex::decode)) else {
+            return false;
+        };
+
         self.level().watches_definitions
-            && name.is_some_and(|name| !key.ends_with(self.watch_suffix_of(&name).as_bytes()))
+            && signature == self.signature_of(&name).as_bytes()
+            && !key.ends_with(self.watch_suffix_of(&name).as_bytes())
     }
 }

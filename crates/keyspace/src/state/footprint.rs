@@ -82,6 +82,7 @@ pub(crate) enum Hazard {
     SeveralLogs,
     Oversized,
     UnknownRetry,
+    OutOfSequence,
 }
 
 /// A job as it was at the fork.

@@ -62,7 +62,6 @@ impl Keyspace {
         // Only log 0 has lost-writes files.
         if is_fork && self.shard() == 0 {
             self.deletions.forks.insert(term, self.meta.version);
-            self.list_deletions();
         }
         if is_fork && !level.forks_by_timeline {
             self.meta.sessions.begin_fork(self.meta.last_token, false);

@@ -340,7 +340,7 @@ impl Keyspace {
             let Some(record) = self.databases[db].remove(hash, key.as_bytes()) else { continue };
             self.observers.save_old(db, hash, &record, ChangeKind::Removal);
             self.record_existence_change(db, hash, None, version);
-            self.deletions.note(db, hash, version, self.settings.maxmemory);
+            self.note_deletion(db, hash, version);
             self.free_lazily(record.value);
         }
     }

@@ -327,9 +327,8 @@ pub(crate) fn put_rest(keyspace: &Keyspace, meta: &Meta, emit: &mut impl FnMut(&
 }
 
 fn fork_versions_frame(keyspace: &Keyspace) -> Option<Vec<u8>> {
-    let forks = &keyspace.deletions.forks;
     let arrivals = keyspace.observers.regions.as_ref().map(|regions| &regions.arrivals);
-    if !keyspace.level().saves_fork_versions || (forks.is_empty() && arrivals.is_none()) {
+    if !keyspace.level().saves_fork_versions || !keyspace.expects_replay() {
         return None;
     }
 
@@ -337,7 +336,7 @@ fn fork_versions_frame(keyspace: &Keyspace) -> Option<Vec<u8>> {
     put_frame(
         &mut out,
         frame::FORK_VERSIONS,
-        &regions::changeset::to_bytes(&(forks, keyspace.deletions_since_fork(), arrivals)),
+        &regions::changeset::to_bytes(&(keyspace.saved_deletions(), arrivals)),
     );
     Some(out)
 }

@@ -1,9 +1,10 @@
 //! Newer writes that a comparison of values does not show. A default replay withholds the lost writes that would undo them (R196).
 
 use quorate_inject::{Bug, inject};
-use quorate_keyspace::batch::BatchBuilder;
+use quorate_keyspace::batch::{BatchBuilder, BatchReader};
 use quorate_keyspace::lost_writes::replay::Options;
-use quorate_keyspace::lost_writes::{ForkPoint, LostWrites};
+use quorate_keyspace::lost_writes::{ForkPoint, LostWrites, untranslated};
+use quorate_keyspace::regions::Change;
 use quorate_keyspace::{FORK_TERMS, Keyspace, TxnId};
 
 use super::replayer::{Replay, Target, Write, decode_file, replay_file, slices};
@@ -97,7 +98,7 @@ fn a_key_that_was_deleted_before_its_expiry_stays_missing() {
 #[test]
 fn unrelated_deletions_withhold_nothing_up_to_a_limit() {
     let lost = Vec::from_iter((0..50).map(|n| format!("SET k{n} lost"))).join("; ");
-    for (thousands, withheld) in [(200, 1..=1), (501, 40..=50)] {
+    for (thousands, withheld) in [(200, 1..=1), (1000, 5..=45)] {
         let (mut fork, file) = before_replay("ONCE", &lost, "SET k0 1; DEL k0");
         for round in 0..thousands {
             let keys = Vec::from_iter((0..1000).map(|n| format!("{round}:{n}")));
@@ -246,13 +247,11 @@ fn a_user_that_changes_after_its_check_is_not_overwritten() {
 }
 
 #[test]
-fn only_cluster_version_9_watches_a_definition() {
-    for level in [8, 9] {
-        let mut replica = Replica::at_level(level, 1);
-        let watch = replica.watch("0:00:1:quorate:lost-writes:definition");
-        replica.exec(&[watch], &["SET k 1"]);
-        assert_eq!(replica.keyspace.exists_at(0, b"k", 0), level == 8);
-    }
+fn a_key_without_a_signature_watches_no_definition() {
+    let mut replica = Replica::at_level(9, 1);
+    let watch = replica.watch("0:00:1:0:quorate:lost-writes:definition");
+    replica.exec(&[watch], &["SET k 1"]);
+    assert!(replica.keyspace.exists_at(0, b"k", 0));
 }
 
 #[test]
@@ -281,6 +280,8 @@ fn unrelated_keys_that_were_created_during_a_partition_withhold_nothing() {
     run(&mut group, &newer);
     group.pass(2000, 100);
 
+    restart(&mut group.regions[WEST].leader.keyspace);
+
     let file = take_over_from_east(&mut group);
     assert_eq!(replay_file(&file, &mut group, &[false]).len(), 1);
     assert_eq!(integer(&mut group, "EXISTS k0 k0 k1"), 1);
@@ -296,6 +297,77 @@ fn a_snapshot_keeps_the_deletions_since_the_fork() {
 
     assert_eq!(replay_file(&file, &mut fork, &[false]).len(), 2);
     assert_eq!(fork.read("EXISTS k0 k1"), ":0");
+}
+
+#[test]
+fn unrelated_keys_withhold_nothing_without_a_known_fork() {
+    let (lost, newer) = writes_of_new_keys();
+    let deleted = String::from_iter((0..5000).map(|n| format!(" {n}")));
+    for is_released in [false, true] {
+        // Without ONCE, the target begins no timeline, as after the restore of a majority.
+        let (mut fork, mut file) = before_replay("PING", &lost, "");
+        restart(&mut fork.target);
+        run(&mut fork, &format!("{newer}; DEL{deleted}"));
+        if is_released {
+            file.iter_mut().for_each(Write::remove_annotation);
+        }
+        assert_eq!(replay_file(&file, &mut fork, &[false]).len(), 1);
+        assert_eq!(fork.read("EXISTS k0 k0 k1"), ":1");
+    }
+}
+
+#[test]
+fn missing_keys_without_a_recorded_deletion_are_created_on_request() {
+    let (lost, newer) = writes_of_new_keys();
+    let (mut fork, mut file) = before_replay("PING", &lost, &newer);
+    file.iter_mut().for_each(Write::remove_annotation);
+    restart(&mut fork.target);
+    run(&mut fork, "SET k1 1; DEL k1; SET k2 newer");
+
+    let mut replay = Replay { file: &file, batch_writes: 16, done: 0 };
+    let withheld = replay.run(&mut fork, Options::default(), 200);
+    assert!(withheld.len() > 10 && withheld[0].contains("--create-missing"));
+    assert_eq!(fork.read("EXISTS k0"), ":0");
+
+    let withheld = replay.run(&mut fork, Options { creates_missing: true, ..Options::default() }, 200);
+    assert!(withheld.len() == 2 && !withheld.concat().contains("--create-missing"));
+    assert_eq!(["EXISTS k0 k1 k1", "GET k2"].map(|line| fork.read(line)), [":1", "newer"]);
+}
+
+#[test]
+fn an_untranslated_write_is_checked_in_its_destination_and_for_its_sequence() {
+    for (line, is_in_sequence, reason) in [
+        ("COPY tmp k db 1 REPLACE", true, "key k in database 1"),
+        ("MOVE k 1", true, "key k in database 1"),
+        ("INCR n", false, "may have it twice"),
+    ] {
+        let mut target = at_version_8("");
+        target.execute(1, &[b"SET", b"k", b"newer"]);
+        let mut batch = BatchBuilder::new();
+        batch.command(0, &slices(&parse(line)[0]));
+        let payload = batch.finish(&target.header());
+        let element = BatchReader::new(&payload).unwrap().1.next_element().unwrap().unwrap();
+
+        let file = decode_file([untranslated(&element, &ForkPoint::default(), is_in_sequence)]);
+        assert!(reported(&file, &mut target).contains(reason), "{line}");
+    }
+}
+
+#[test]
+fn a_region_that_has_joined_after_a_takeover_lacks_the_deletions() {
+    let (_, mut file) = before_replay("", "SET k lost", "");
+    file.iter_mut().for_each(Write::remove_annotation);
+    let mut group = Group::new(2);
+    group.settle();
+    group.cut(EAST, WEST);
+    group.change(EAST, Change::Takeover(vec!["west".into()]));
+    group.run(EAST, "SET k 1; DEL k");
+    group.pass(2000, 100);
+
+    let joined = group.add_cluster();
+    group.join(joined);
+    group.pass(2000, 100);
+    assert!(reported(&file, &mut group.regions[joined].leader).contains("--create-missing"));
 }
 
 impl Target for Replica {
@@ -334,11 +406,12 @@ fn a_snapshot_behind_a_gap_does_not_pass_for_the_fork() {
 }
 
 #[test]
-fn below_cluster_version_9_only_a_changed_user_is_withheld() {
+fn below_cluster_version_9_an_unchanged_user_is_replayed_only_on_request() {
     for newer in ["", "ACL SETUSER app off"] {
         let file = file_after(at_version_8("ACL SETUSER app on"), "ACL DELUSER app", LostWrites::new);
         let mut target = at_version_8(&format!("ACL SETUSER app on; {newer}"));
-        assert_eq!(reported(&file, &mut target).is_empty(), newer.is_empty());
+        assert!(reported(&file, &mut target).contains("only cluster version 9"));
+        assert_eq!(replay_file(&file, &mut target, &[true]).is_empty(), newer.is_empty());
         assert_eq!(target.keyspace.users().iter().all(|user| **user.name() != *b"app"), newer.is_empty());
     }
 }
@@ -347,7 +420,7 @@ fn below_cluster_version_9_only_a_changed_user_is_withheld() {
 fn the_list_of_deletions_takes_a_small_part_of_maxmemory() {
     let (lost, newer) = writes_of_new_keys();
     let deleted = String::from_iter((0..10_000).map(|n| format!(" {n}")));
-    for (maxmemory, has_list) in [(20_000_000, true), (5_000_000, false)] {
+    for (maxmemory, has_list) in [(20_000_000, true), (2_000_000, false)] {
         let shared = format!("ONCE; \0directory.set config.maxmemory {maxmemory}");
         let (mut fork, file) = before_replay(&shared, &lost, &format!("{newer}; DEL{deleted}"));
         assert_eq!(replay_file(&file, &mut fork, &[false]).len() == 1, has_list);

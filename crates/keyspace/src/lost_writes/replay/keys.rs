@@ -45,6 +45,8 @@ pub(super) struct Found {
     pub(super) is_changed: bool,
     /// Its value is known to differ from that at the fork.
     pub(super) differs: bool,
+    /// It is missing, and counts as changed only because the node's record of deletions is incomplete.
+    pub(super) may_be_new: bool,
     pub(super) value: String,
 }
 
@@ -57,6 +59,8 @@ pub(super) struct Versions<'a> {
     /// Upper bounds on the last write of the key, and on the last flush of its database.
     written: u64,
     flushed: u64,
+    /// The last write of the key that the node has a record of.
+    recorded: u64,
 }
 
 impl<'a> Versions<'a> {
@@ -73,9 +77,16 @@ impl<'a> Versions<'a> {
 
     /// `None` if the node does not know them, or is of release 0.2.0.
     fn parse(reply: &'a Value) -> Option<Self> {
-        let [log, fork, written, flushed] = reply.as_array()? else { return None };
-        let [fork, written, flushed] = [fork, written, flushed].map(|version| Some(version.as_int()? as u64));
-        Some(Self { log: log.as_str()?, fork: fork?, written: written?, flushed: flushed? })
+        let [log, fork, written, flushed, recorded] = reply.as_array()? else { return None };
+        let [fork, written, flushed, recorded] =
+            [fork, written, flushed, recorded].map(|version| Some(version.as_int()? as u64));
+        Some(Self {
+            log: log.as_str()?,
+            fork: fork?,
+            written: written?,
+            flushed: flushed?,
+            recorded: recorded?,
+        })
     }
 
     /// A key that seems to have expired may have been flushed before.
@@ -173,6 +184,7 @@ pub(super) fn compare(
     cluster: &mut dyn Connection,
     state: &Stamps<'_>,
     keys: &BTreeMap<&DbKey, Expected<'_>>,
+    creates_missing: bool,
 ) -> io::Result<BTreeMap<DbKey, Found>> {
     if keys.is_empty() {
         return Ok(BTreeMap::new());
@@ -203,6 +215,7 @@ pub(super) fn compare(
         };
 
         let stamp = accepted(stamps[index].clone())?;
+        let mut may_be_new = false;
         let is_unchanged = match (Versions::parse(&versions[index]), Stamp::parse(&stamp)) {
             (None, _) => {
                 value.push_str(" (this node cannot tell when it was written)");
@@ -226,14 +239,22 @@ pub(super) fn compare(
                     Base::Unknown => versions.written > 0,
                     base => base != Base::Missing,
                 };
-                has_base
-                    && versions
-                        .is_untouched_since(versions.fork, may_have_existed && current == Base::Missing)
+                may_be_new = current == Base::Missing
+                    && !matches!(expected.base, Base::Present { .. })
+                    && versions.recorded <= versions.fork;
+                (may_be_new && creates_missing)
+                    || has_base
+                        && versions
+                            .is_untouched_since(versions.fork, may_have_existed && current == Base::Missing)
             }
         };
 
         let differs = !has_base && expected.base != Base::Unknown;
-        found.insert((*at).clone(), Found { is_changed: !is_unchanged, differs, value });
+        may_be_new &= !is_unchanged;
+        if may_be_new {
+            value.push_str(" (no deletion is on record: --create-missing assumes that there was none)");
+        }
+        found.insert((*at).clone(), Found { is_changed: !is_unchanged, differs, may_be_new, value });
     }
     Ok(found)
 }

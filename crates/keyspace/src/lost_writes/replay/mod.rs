@@ -32,7 +32,7 @@ use super::contents::{MISSING, shortened};
 use super::infer::number;
 use super::{PROGRESS_KEY, Words};
 use crate::state::deferred_effects::DbKey;
-use crate::state::definitions::{ALIASES, SETTING, USER};
+use crate::state::definitions::{ALIASES, LIBRARY, SETTING, USER};
 use crate::state::footprint::{Base, Footprint, Hazard, Role, Usage};
 use keys::{CHANGED, Expected, Found, Stamps, compare, stamp_field, store_stamp};
 use retries::Retries;
@@ -64,6 +64,8 @@ pub struct Options {
     pub overwrite: BTreeSet<u64>,
     /// The same for all writes.
     pub overwrites_all: bool,
+    /// A missing key counts as unchanged unless the node has a record of its deletion.
+    pub creates_missing: bool,
 }
 
 /// What becomes of a write.
@@ -170,6 +172,7 @@ impl Hazard {
             Self::UnnamedReads => "it has read keys that it does not name",
             Self::SeveralLogs => "it is a part of a transaction over several logs",
             Self::UnknownRetry => "it is a ONCE request that its client may have retried",
+            Self::OutOfSequence => "the lost timeline may have skipped it, and the file may have it twice",
             Self::Oversized => {
                 "it is too large for a transaction, so stop the clients of its keys before you apply it"
             }
@@ -297,7 +300,9 @@ impl Planner {
                 // Later writes have relied on effects that the cluster will not get.
                 Decision::Retried | Decision::Omit => {
                     for (at, _) in write.keys.iter().filter(|(_, key)| key.usage != Usage::Reads) {
-                        found.entry(at.clone()).and_modify(|found| found.is_changed = true);
+                        found
+                            .entry(at.clone())
+                            .and_modify(|found| (found.is_changed, found.may_be_new) = (true, false));
                     }
                 }
                 Decision::Apply => {}
@@ -372,7 +377,7 @@ impl Planner {
 
         let stamps = Stamps::read(cluster, &self.stamps_key)?;
         plan.before.push(stamps.next_generation());
-        found.extend(compare(cluster, &stamps, &unknown)?);
+        found.extend(compare(cluster, &stamps, &unknown, self.options.creates_missing)?);
         let changed = found.iter().filter(|(_, found)| found.is_changed);
         self.changed.extend(changed.map(|(at, found)| (at.clone(), found.clone())));
         Ok(found)
@@ -413,7 +418,9 @@ impl Planner {
         let mut may_overwrite = is_named || self.options.overwrites_all;
         for (name, base) in &write.definitions {
             let is_protected = name.starts_with(USER) || name.starts_with(SETTING);
-            self.watch_definition(cluster, name)?;
+            if !self.watch_definition(cluster, name)? && (is_protected || name.starts_with(LIBRARY)) {
+                reasons.push(format!("only cluster version 9 can watch {name}: complete the upgrade, or use --overwrite while nobody changes it"));
+            }
 
             let Some(current) = changed_definition(cluster, name, *base)? else { continue };
             reasons.push(conflict(name, *base != Base::Unknown, None, &current));
@@ -444,18 +451,18 @@ impl Planner {
         Ok(Decision::Withhold(reasons))
     }
 
-    /// Makes the transaction abort if a definition changes from now on. That needs cluster version 9.
-    fn watch_definition(&self, cluster: &mut dyn Connection, name: &str) -> io::Result<()> {
+    /// Makes the transaction abort if a definition changes from now on. Returns false below cluster version 9.
+    fn watch_definition(&self, cluster: &mut dyn Connection, name: &str) -> io::Result<bool> {
         if is_injected(Bug::ReplayDoesNotWatchDefinitions) {
-            return Ok(());
+            return Ok(true);
         }
         let query =
             words(&[b"QUORATE", b"DIGEST", b"WATCH", self.options.key_prefix.as_bytes(), name.as_bytes()]);
         let reply = cluster.send(vec![query])?.remove(0);
-        let Some(key) = reply.as_bytes() else { return Ok(()) };
+        let Some(key) = reply.as_bytes() else { return Ok(false) };
 
         accepted(cluster.send(vec![words(&[b"WATCH", key])])?.remove(0))?;
-        Ok(())
+        Ok(true)
     }
 
     /// Adds the commands that store the state after a batch.
@@ -466,8 +473,13 @@ impl Planner {
             words(&[b"SADD", &self.withheld_key, format!("{DROPPED_PREFIX}{number}").as_bytes()])
         };
         let mark_changed = |at: &DbKey| words(&[b"HSET", &self.stamps_key, &stamp_field(at), CHANGED]);
-        plan.before
-            .extend(found.iter().filter(|(_, found)| found.is_changed).map(|(at, _)| mark_changed(at)));
+        // A later run may take a key that may be new for unchanged. If a write creates it meanwhile, it differs from its base.
+        plan.before.extend(
+            found
+                .iter()
+                .filter(|(_, found)| found.is_changed && !found.may_be_new)
+                .map(|(at, _)| mark_changed(at)),
+        );
 
         let mut stamped = BTreeSet::new();
         for (&(number, write), decision) in batch.iter().zip(&plan.decisions) {

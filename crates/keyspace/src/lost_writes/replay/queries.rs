@@ -7,6 +7,7 @@ use crate::command::reply::Reply;
 use crate::lost_writes::infer::number;
 use crate::state::footprint::Fork;
 use crate::state::keyspace::Keyspace;
+use crate::state::regions::Regions;
 use crate::state::regions::changeset::from_bytes;
 
 /// How many names are tried to find a key that belongs to this log.
@@ -80,21 +81,21 @@ impl Keyspace {
             return reply.null();
         }
 
-        let mut written = self.last_write_of(db, key);
+        let [recorded, mut written] = self.last_write_of(db, key);
         if !self.exists_at(db, key, 0) {
             // It may have been deleted in another log or region.
             written = written.max(match (fork, self.regions()) {
                 (Fork::Region { seen, .. }, Some(regions)) => {
                     regions.last_unseen_removal(self.hash(key), seen)
                 }
-                (Fork::Unknown, _) => 0,
+                (Fork::Unknown, regions) => regions.is_some_and(Regions::has_joined_after_removal).into(),
                 _ => self.settings.arrived_version,
             });
         }
 
-        reply.array(4);
+        reply.array(5);
         reply.bulk(format!("{}/{}", hex::encode(self.meta.cluster_id), self.shard()).as_bytes());
-        for version in [self.version_at(fork), written, self.databases[db].flushed_version] {
+        for version in [self.version_at(fork), written, self.databases[db].flushed_version, recorded] {
             reply.int(version as i64);
         }
     }

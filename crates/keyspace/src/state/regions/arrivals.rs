@@ -86,6 +86,14 @@ impl Regions {
         self.live.progress.peers.len() > 2
     }
 
+    /// Whether this region may have joined after void writes. Its copy then lacks the deletions since their fork.
+    pub(crate) fn has_joined_after_removal(&self) -> bool {
+        self.core.copied.iter().any(|(region, copied)| {
+            self.live.progress.table.member(*region).is_none()
+                && self.live.progress.number_of(*region) <= *copied
+        })
+    }
+
     /// Notes an effect of a changeset that may delete its key.
     pub(crate) fn note_removal(&mut self, hash: u64) {
         if self.has_third_region() {

@@ -6,19 +6,23 @@ use std::path::Path;
 
 use quorate_env::{Env, clock};
 use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::batch::BatchReader;
+use quorate_keyspace::batch::{BatchReader, parse_header};
 use quorate_keyspace::lost_writes::{Commands, ForkPoint, LostWrites, untranslated};
 use quorate_keyspace::regions::Regions;
 use quorate_keyspace::{DATABASES_DEFAULT, Keyspace, NoHost};
 use quorate_log::{Entry, IndexTerm, Log, Recovery, SalvagedEntry, salvage};
 
 use super::command_file::CommandFile;
+use super::sequences::{Admission, Sequences};
 use crate::codec::EntryKind;
 use crate::dropped::DroppedData;
 use crate::recovery::data_directory::snapshot_files;
 use crate::recovery::unsafe_recovery::SHARD;
 use crate::snapshot::load::load;
 use crate::snapshot::{Reader, SnapshotFile};
+
+/// How many entries before a fork are read to find the batches that were sent again after it.
+const SEQUENCE_ENTRIES: u64 = 4096;
 
 /// All entries and snapshots of log 0 in a data directory, also those behind damage.
 pub(in crate::recovery) struct History<'a> {
@@ -81,23 +85,26 @@ impl<'a> History<'a> {
         let mut replay = state.map(|state| LostWrites::new(state, clock::wall_ms()));
         let fork = replay.as_ref().map(LostWrites::fork_point).unwrap_or_default();
         let (mut is_complete, mut has_commands) = (!self.may_lack_end, previous > kept);
+        let mut sequences = self.sequences_at(previous)?;
         for found in self.entries_after(previous) {
             let Some(entry) = found.read(&*self.env.disk)? else { continue };
             if entry.index != previous + 1 {
                 is_complete = false;
+                sequences.note_gap();
                 file.add_all(replay.take().map(LostWrites::finish).unwrap_or_default(), false)?;
             }
             previous = entry.index;
             if replay.is_none() {
                 replay = self.snapshot_at(entry.index - 1)?.map(|state| fork.resume(state, clock::wall_ms()));
             }
-            has_commands = has_commands || !commands_of(&entry, &fork).is_empty();
+            let admission = admit(&mut sequences, &entry);
+            has_commands = has_commands || !commands_of(&entry, &fork, admission).is_empty();
             match replay.as_mut().and_then(|replay| replay.apply(entry.index, entry.term, batch_of(&entry))) {
                 Some(writes) => file.add_all(writes, false)?,
                 None => {
                     is_complete = false;
                     // A command does not block inside a transaction.
-                    file.add_all(commands_of(&entry, &fork), true)?;
+                    file.add_all(commands_of(&entry, &fork, admission), true)?;
                 }
             }
         }
@@ -108,6 +115,25 @@ impl<'a> History<'a> {
         }
         copy.create()?;
         file.finish(copy.lost_writes_path(is_complete)).map(|()| true)
+    }
+
+    /// The sequence numbers of the gateway nodes after an entry.
+    fn sequences_at(&self, index: u64) -> io::Result<Sequences> {
+        let mut sequences = Sequences::default();
+        let mut previous = index.saturating_sub(SEQUENCE_ENTRIES);
+        for found in self.entries_after(previous).iter().take_while(|entry| entry.index <= index) {
+            let Some(entry) = found.read(&*self.env.disk)? else { continue };
+            if entry.index != previous + 1 {
+                sequences.note_gap();
+            }
+            previous = entry.index;
+            admit(&mut sequences, &entry);
+        }
+        if previous < index {
+            sequences.note_gap();
+        }
+        sequences.is_after_fork = true;
+        Ok(sequences)
     }
 
     /// In an active-active region: the last entry, from that of `state` on, whose writes all other regions have confirmed.
@@ -183,9 +209,17 @@ fn batch_of(entry: &Entry) -> Option<&[u8]> {
     (entry.kind == EntryKind::Batch as u8).then_some(&entry.payload)
 }
 
+fn admit(sequences: &mut Sequences, entry: &Entry) -> Admission {
+    let header = batch_of(entry).and_then(|batch| parse_header(batch).ok());
+    header.map_or(Admission::Skipped, |header| sequences.admit(&header, entry.term))
+}
+
 /// The clients' commands in an entry, whether or not they had an effect.
-fn commands_of(entry: &Entry, fork: &ForkPoint) -> Vec<Commands> {
-    let Some(Ok((_, mut reader))) = batch_of(entry).map(BatchReader::new) else { return Vec::new() };
-    let elements = std::iter::from_fn(|| Some(untranslated(&reader.next_element().ok()??, fork)));
+fn commands_of(entry: &Entry, fork: &ForkPoint, admission: Admission) -> Vec<Commands> {
+    let batch = batch_of(entry).filter(|_| admission != Admission::Skipped);
+    let Some(Ok((_, mut reader))) = batch.map(BatchReader::new) else { return Vec::new() };
+    let elements = std::iter::from_fn(|| {
+        Some(untranslated(&reader.next_element().ok()??, fork, admission == Admission::Applied))
+    });
     elements.filter(|commands| !commands.is_empty()).collect()
 }

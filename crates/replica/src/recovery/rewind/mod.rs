@@ -7,6 +7,7 @@
 
 pub(super) mod command_file;
 pub(super) mod lost_writes;
+mod sequences;
 
 use std::collections::BTreeMap;
 use std::io;

@@ -56,6 +56,10 @@ pub(crate) struct Replay {
     #[arg(long)]
     overwrite_all: bool,
 
+    /// Apply the writes of missing keys unless the node has a record of their deletion. This can bring deleted keys back
+    #[arg(long)]
+    create_missing: bool,
+
     /// Prepend this to the names of the keys that record the progress
     #[arg(long, value_name = "PREFIX", default_value = "")]
     key_prefix: String,
@@ -75,6 +79,7 @@ pub(crate) fn run(command: &Replay) -> anyhow::Result<ExitCode> {
         skip: command.skip.iter().copied().collect(),
         overwrite: command.overwrite.iter().copied().collect(),
         overwrites_all: command.overwrite_all,
+        creates_missing: command.create_missing,
     });
 
     // The first pass refuses a damaged file before anything is applied.
