@@ -337,7 +337,7 @@ impl Inner {
             ));
         }
         // Node IDs are never reused, because the cluster's records for an old ID belong to another data directory.
-        let used = self.consensus().identity().used_ids();
+        let used = self.consensus().identity().reserved_ids();
         if view.members.contains_key(&id) {
             return Outcome::Refused(format!(
                 "node {id} is a member with another data directory: if its disk is lost, run QUORATE NODE REMOVE {id} and join \
@@ -349,7 +349,7 @@ impl Inner {
                 "node ID {id} belonged to a node that was removed: join without --node-id, or choose another one"
             ));
         }
-        let id = if id == 0 { self.consensus().identity().next_node_id() } else { id };
+        let id = if id == 0 { used.last().map_or(1, |last| last + 1) } else { id };
         if id > NODE_ID_MAX {
             return Outcome::Refused(format!(
                 "{id} is not a valid node ID: choose a --node-id from 1 to {NODE_ID_MAX}"

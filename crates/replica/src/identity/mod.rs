@@ -157,8 +157,8 @@ struct KnownMembers {
     members: BTreeMap<NodeId, Member>,
     /// Nodes that this node has seen removed from the membership.
     former: BTreeSet<NodeId>,
-    /// The highest ID in the memberships that this run has applied.
-    highest_applied_id: NodeId,
+    /// The nodes in the memberships that this run has applied.
+    listed: BTreeSet<NodeId>,
     starts: BTreeMap<NodeId, RunId>,
     /// Runs read from disk at startup, kept until the state machine catches up. They are only used to reject older runs.
     stored: BTreeMap<NodeId, RunId>,
@@ -749,17 +749,17 @@ impl Identity {
         known.members.keys().chain(known.starts.keys()).copied().collect()
     }
 
-    /// The ID for a new member. The log may list a removed node whose start was never recorded. A node that catches up would take a new
-    /// member with that ID for a copy.
-    pub fn next_node_id(&self) -> NodeId {
-        let highest_used = self.used_ids().into_iter().max().unwrap_or(0);
-        highest_used.max(self.known().highest_applied_id) + 1
+    /// The IDs that no new member may get. The log may list a removed node whose start was never recorded. A node that catches up would
+    /// take a new member with that ID for a copy.
+    pub fn reserved_ids(&self) -> BTreeSet<NodeId> {
+        let mut ids = self.known().listed.clone();
+        ids.extend(self.used_ids());
+        ids
     }
 
     /// Notes the nodes of an applied membership.
     pub(crate) fn note_applied_members(&self, ids: impl Iterator<Item = NodeId>) {
-        let highest = &mut self.known().highest_applied_id;
-        *highest = ids.fold(*highest, NodeId::max);
+        self.known().listed.extend(ids);
     }
 
     /// Sets the members' latest runs as read from the snapshot and the log on disk.

@@ -191,6 +191,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let file = self.snapshots.publish(meta, file).await?;
         self.events.tx.send(Event::InstallSnapshot(meta.clone(), file)).map_err(|_| stopped())?;
         self.applied = meta.last_log_id;
+        self.history.identity.note_applied_members(meta.last_membership.nodes().map(|(id, _)| *id));
         *self.membership.lock().expect("not poisoned") = meta.last_membership.clone();
         self.snapshots.remove_old();
         Ok(())
