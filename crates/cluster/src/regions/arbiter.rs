@@ -1,7 +1,7 @@
 //! The client of the arbiter: another Quorate cluster, which decides whether the primary region serves or the standby takes over.
 //!
-//! For each cluster it stores a lease with a TTL, and a hash with the latest timeline, the region that has claimed it, the last lag, and
-//! the removed nodes.
+//! For each cluster it stores a lease with a TTL, and a hash with the latest timeline, the region that has claimed it, the last lag, the
+//! last entry that both regions have stored, and the removed nodes.
 
 use std::io;
 use std::time::Duration;
@@ -21,15 +21,22 @@ const REPLY_BYTES_MAX: usize = 4096;
 /// The arbiter's lease is longer than the leader assumes, because the arbiter's log time may step.
 const LEASE_MARGIN: Duration = Duration::from_millis(500);
 
-/// Arguments: timeline, region, lag, a claim that has failed, TTL. Returns 0, or the claim of the other region.
+/// Arguments: timeline, region, lag, a claim that has failed, TTL, and an index that both regions have stored or 0. Returns 0, or the claim
+/// of the other region.
 const RENEW: &str = "\
 local timeline, region = unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claimed-by'))
 if timeline and tonumber(timeline) > tonumber(ARGV[1]) and region ~= ARGV[2] and timeline ~= ARGV[4] then
   return tonumber(timeline)
 end
 redis.call('HSET', KEYS[1], 'timeline', ARGV[1], 'claimed-by', '', 'lag', ARGV[3])
+if ARGV[6] ~= '0' then redis.call('HSET', KEYS[1], 'stored-on', ARGV[1], 'stored', ARGV[6]) end
 redis.call('SET', KEYS[2], ARGV[2], 'PX', ARGV[5])
 return 0";
+
+/// Returns the timeline and the index of the last entry that both regions have stored.
+const STORED: &str = "\
+local timeline, index = unpack(redis.call('HMGET', KEYS[1], 'stored-on', 'stored'))
+return (timeline or '0') .. ' ' .. (index or '0')";
 
 /// Arguments: timeline, region, the term of the takeover, the greatest lag or an empty string, node, and for a forced recovery a suffix
 /// to the region. Returns 0, or why the claim is refused. A node that has followed a later timeline is a member there, so its
@@ -90,13 +97,24 @@ impl Inner {
         &self,
         lag_ms: u64,
         failed_claim: u64,
+        stored: u64,
     ) -> Result<Option<u64>, String> {
         let ttl = (LEASE + LEASE_MARGIN).as_millis();
         let reply = self
-            .run_at_arbiter(RENEW, &[lag_ms.to_string(), failed_claim.to_string(), ttl.to_string()])
+            .run_at_arbiter(
+                RENEW,
+                &[lag_ms.to_string(), failed_claim.to_string(), ttl.to_string(), stored.to_string()],
+            )
             .await?;
         let claim = reply.as_int().ok_or("its reply is not a number")?;
         Ok((claim > 0).then_some(claim.unsigned_abs()))
+    }
+
+    /// The result of [`STORED`], if the arbiter answers.
+    pub(super) async fn stored_at_arbiter(&self) -> Option<(u64, u64)> {
+        let reply = self.run_at_arbiter(STORED, &[]).await.ok()?;
+        let (timeline, index) = reply.as_str()?.split_once(' ')?;
+        Some((timeline.parse().ok()?, index.parse().ok()?))
     }
 
     /// Claims the record for the takeover with this term. From then on the other region cannot renew its lease.

@@ -30,10 +30,17 @@ const STARTUP_TIME: Duration = Duration::from_secs(60);
 /// How often the data directory is checked for files with lost writes.
 const FILES_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Below this cluster version, a recovery or a power loss can drop entries that the standby has, and start no timeline.
+const RECORDS_STORED_SINCE: u16 = 9;
+
+const OLDER_COPY: &str = "the arbiter knows of later entries of this cluster, so this node is a restored copy and serves no reads or writes: \
+    start the other region, or follow the runbook \"Volume restore\"";
+
 /// The answer to a request of the leader, with the time at which it was sent.
 enum Answer {
     Member(NodeId, Instant, io::Result<RegionResponse>),
     Arbiter(Instant, Result<Option<u64>, String>),
+    Stored(Option<(u64, u64)>),
 }
 
 /// A member's last answer to a report.
@@ -58,6 +65,8 @@ struct Monitor {
     /// The takeover that holds the arbiter's record, and when the leader first saw it.
     claim: Option<(u64, Instant)>,
     arbiter_error: Option<String>,
+    /// The timeline and the index of the last entry that both regions have stored, according to the arbiter. `None` until the first request has ended.
+    stored_in_both: Option<(u64, u64)>,
 }
 
 impl Monitor {
@@ -93,6 +102,8 @@ impl Monitor {
                 self.arbiter_error = Some("it has allowed the standby region to take over".to_owned());
             }
             Answer::Arbiter(_, Err(why)) => self.arbiter_error = Some(why),
+            // A single region does not depend on its arbiter.
+            Answer::Stored(stored) => self.stored_in_both = stored.or(self.stored_in_both).or(Some((0, 0))),
         }
     }
 
@@ -148,6 +159,8 @@ impl Monitor {
             }
         }
         let lag_ms = report.lag_ms();
+        let is_recorded = inner.consensus().level() >= RECORDS_STORED_SINCE;
+        let stored = if is_recorded { report.stored.min(view.committed) } else { 0 };
         inner.receive_report(report);
         if inner.regions.has_arbiter() && now >= self.next_renewal {
             self.next_renewal = now + RENEW_INTERVAL;
@@ -157,9 +170,21 @@ impl Monitor {
             };
             let failed_claim = self.claim.filter(has_failed).map_or(0, |(term, _)| term);
             self.requests.spawn(async move {
-                Answer::Arbiter(now, inner.renew_at_arbiter(lag_ms, failed_claim).await)
+                Answer::Arbiter(now, inner.renew_at_arbiter(lag_ms, failed_claim, stored).await)
             });
         }
+    }
+
+    /// A single region needs no lease, but it may be a copy from before the second one has joined (R5). Returns whether it may serve.
+    fn check_single_region(&mut self, view: &RaftView) -> bool {
+        let (now, inner) = (Instant::now(), self.cluster.inner.clone());
+        let identity = self.cluster.consensus().identity();
+        if now >= self.next_renewal {
+            self.next_renewal = now + RENEW_INTERVAL;
+            self.requests.spawn(async move { Answer::Stored(inner.stored_at_arbiter().await) });
+        }
+        self.stored_in_both
+            .map_or(identity.start() == 1, |stored| stored <= (identity.timeline().term, view.last))
     }
 
     fn lease_warning(&self, view: &RaftView) -> Option<String> {
@@ -190,18 +215,30 @@ impl Monitor {
         if leads {
             self.send(&view);
         }
+        let may_be_copy = !has_two && regions.has_arbiter() && !self.check_single_region(&view);
+        let is_copy = may_be_copy && view.is_leader && self.stored_in_both.is_some();
+        cluster.set_process_warning("older copy", is_copy.then(|| OLDER_COPY.to_owned()));
+        if may_be_copy {
+            self.lease_until = Instant::now();
+        }
+
         // A region that joins later grants a lease by starting.
-        let is_alone = !has_two && view.is_leader;
+        let is_alone = !has_two && view.is_leader && !may_be_copy;
         if let Some(sent) = if is_alone { Some(Instant::now()) } else { self.granted_by_standby(&view) } {
             self.renew(sent);
         }
-        consensus.set_region_lease((has_two && regions.has_arbiter()).then_some(self.lease_until));
+        consensus.set_region_lease(
+            (may_be_copy || (has_two && regions.has_arbiter())).then_some(self.lease_until),
+        );
         cluster.set_process_warning("region lease", self.lease_warning(&view).filter(|_| leads));
         let standby = standby_name(&view).filter(|_| !view.is_standby(cluster.node_id()));
         consensus.retain_backlog_after(
             standby.map(|region| regions.report_on(region).map_or(0, |report| report.stored_by_all)),
         );
-        if !has_two {
+        if has_two {
+            // After a removal of the standby, this region serves without a pause.
+            self.stored_in_both.get_or_insert_default();
+        } else {
             regions.heard().report = None;
         }
         has_two
@@ -225,6 +262,7 @@ impl Cluster {
             next_renewal: now,
             claim,
             arbiter_error,
+            stored_in_both: None,
         };
         loop {
             let due = Instant::now() + if monitor.check() { TICK } else { IDLE_TICK };
