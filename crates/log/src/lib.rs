@@ -50,6 +50,6 @@ pub use log::{Log, PendingRead};
 pub use options::{Durability, Options};
 pub use repair::{DamagedEntry, Patch, Remedy, correct_one_byte, find_payload};
 pub use report::{Damage, OpenError, Recovery, Stats};
-pub use salvage::{SalvagedEntry, salvage};
+pub use salvage::{SalvagedEntry, salvage, salvage_all};
 pub use scrub::{ControlFileCheck, SegmentCheck};
 pub use votes::VOTE_BYTES_MAX;

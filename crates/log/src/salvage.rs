@@ -3,6 +3,7 @@
 //! A record's checksum is valid only at its own position in its own segment. So the search can continue behind damage, without the chain
 //! of checksums that recovery follows.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -31,7 +32,8 @@ pub struct SalvagedEntry {
     file: Arc<Path>,
     offset: u64,
     len: u32,
-    crc: u32,
+    /// The CRC-32C that its payload had.
+    pub crc: u32,
 }
 
 impl SalvagedEntry {
@@ -46,7 +48,12 @@ impl SalvagedEntry {
 /// The entries of a shard in the segments in `dir`, by index and possibly with gaps. Purged entries are included while their segment
 /// exists, and truncated ones are not. Blocks.
 pub fn salvage(disk: &dyn Disk, dir: &Path, shard: ShardId) -> io::Result<Vec<SalvagedEntry>> {
-    let mut entries: Vec<SalvagedEntry> = Vec::new();
+    Ok(salvage_all(disk, dir)?.remove(&shard).unwrap_or_default())
+}
+
+/// Like [`salvage`], for all shards.
+pub fn salvage_all(disk: &dyn Disk, dir: &Path) -> io::Result<BTreeMap<ShardId, Vec<SalvagedEntry>>> {
+    let mut shards: BTreeMap<ShardId, Vec<SalvagedEntry>> = BTreeMap::new();
     for number in disk.list(dir)?.iter().filter_map(|name| number_of(name)) {
         let file: Arc<Path> = path_of(dir, number).into();
         let bytes = read_full(disk, &file, 0, disk.len(&file)?.unwrap_or(0) as usize)?;
@@ -61,9 +68,9 @@ pub fn salvage(disk: &dyn Disk, dir: &Path, shard: ShardId) -> io::Result<Vec<Sa
                 continue;
             };
             let Header { index, term, kind, len, payload_crc: crc, .. } = header;
+            let entries = shards.entry(header.shard).or_default();
             let before = entries.partition_point(|entry| entry.index < index);
             match header.tag {
-                _ if header.shard != shard => {}
                 RecordType::Entry => {
                     entries.truncate(before);
                     let offset = (at + HEADER_BYTES) as u64;
@@ -83,7 +90,7 @@ pub fn salvage(disk: &dyn Disk, dir: &Path, shard: ShardId) -> io::Result<Vec<Sa
             at += header.size() as usize;
         }
     }
-    Ok(entries)
+    Ok(shards)
 }
 
 /// Tests the type and the reserved bytes before the checksum, because the search tries every offset.

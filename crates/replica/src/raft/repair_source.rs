@@ -42,7 +42,11 @@ impl RpcServer {
             }
             RepairRequest::History { shard } => {
                 let server = if shard == 0 { Some(self.clone()) } else { self.shards.get(ShardId(shard)) };
-                let report = server.map(|server| server.history.report_to(caller.hello.from));
+                let report = server.map(|server| match server.is_complete_half(caller.hello.from) {
+                    // Without a leader, its commit index may lag behind that of the caller.
+                    true => server.history.report_whole_log_to(caller.hello.from),
+                    false => server.history.report_to(caller.hello.from),
+                });
                 (report.map(|report| GoodCopy::Bytes(encode(&report.positions))), None)
             }
             RepairRequest::MayDiscard => {
@@ -89,14 +93,16 @@ impl RpcServer {
         if self.identity.is_witness() {
             return false;
         }
-        let is_pair = {
-            let metrics = self.raft.metrics();
-            let voters = metrics.borrow_watched().membership_config.membership().get_joint_config().clone();
-            // Every majority of two voters contains both, so there can be no leader now.
-            voters == [BTreeSet::from([id, self.identity.node_id()])]
-        };
-        let is_complete = is_pair && self.trust.is_trusted();
-        is_complete || self.leadership.read_index().await.is_ok() || is_injected(Bug::DiscardWithoutLeader)
+        self.is_complete_half(id)
+            || self.leadership.read_index().await.is_ok()
+            || is_injected(Bug::DiscardWithoutLeader)
+    }
+
+    /// Whether this node and `id` are the only voters, and this one has lost nothing. Every majority contains both, so there can be no leader.
+    fn is_complete_half(&self, id: NodeId) -> bool {
+        let metrics = self.raft.metrics();
+        let voters = metrics.borrow_watched().membership_config.membership().get_joint_config().clone();
+        voters == [BTreeSet::from([id, self.identity.node_id()])] && self.trust.is_trusted()
     }
 }
 

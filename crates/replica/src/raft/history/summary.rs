@@ -55,7 +55,7 @@ impl LogSummary {
     }
 
     /// The summary of the entries up to `end`.
-    pub(super) fn up_to(&self, end: u64) -> Vec<Position> {
+    pub(crate) fn up_to(&self, end: u64) -> Vec<Position> {
         let state = self.log.state(self.shard);
         let end = end.min(state.last.map_or(0, |(index, _)| index));
         let purged = state.purged.map_or(0, |(index, _)| index);

@@ -1,13 +1,14 @@
-//! A snapshot must not erase committed entries that the summary of its sender does not cover (R5).
+//! A snapshot or a repair must not erase committed entries that the summary of the other node does not cover (R5).
 //!
 //! Nothing suggests a rollback then, and the cluster may need this node for a majority. So the node keeps a copy of its files, warns, and
-//! continues. If it cannot make the copy, it refuses the snapshot.
+//! continues. If it cannot make the copy, it refuses.
 
 use std::io;
 use std::sync::atomic::Ordering;
 
 use quorate_env::Env;
 use quorate_inject::{Bug, is_injected};
+use quorate_log::{IndexTerm, ShardId};
 
 use super::History;
 use super::summary::LogSummary;
@@ -35,24 +36,38 @@ impl Uncompared {
     ) -> Option<Self> {
         let index = own.commit_not_covered_by(other)?;
         // Earlier releases keep no summary, so a short one is normal for their entries.
-        let is_before_summaries = applied_level.max(logged_level(&own.log, own.shard)) < SINCE_LEVEL;
+        if applied_level.max(logged_level(&own.log, own.shard)) < SINCE_LEVEL {
+            return None;
+        }
+        Self::up_to(identity, own.shard, (index, own.log.term_of(own.shard, index)?))
+    }
+
+    /// The entries up to this committed one, unless they need not be kept.
+    pub(crate) fn up_to(identity: &Identity, shard: ShardId, (index, term): IndexTerm) -> Option<Self> {
         // A forced recovery has reported its loss itself, and the log of a witness is useless without a snapshot.
-        let is_forced = own.log.term_of(own.shard, index) < Some(identity.proposal_floor());
-        if is_before_summaries
-            || is_forced
-            || identity.is_witness()
-            || is_injected(Bug::UncomparedLogIsReplaced)
-        {
+        let is_forced = term < identity.proposal_floor();
+        if index == 0 || is_forced || identity.is_witness() || is_injected(Bug::UncomparedLogIsReplaced) {
             return None;
         }
         Some(Self(format!(
             "another node could not confirm the history of log {} up to entry {index}",
-            own.shard.0
+            shard.0
+        )))
+    }
+
+    /// Keeps a copy before a repair drops the entries, or fails. Blocks.
+    pub(crate) async fn keep_before_repair(&self, env: &Env, identity: &Identity) -> io::Result<()> {
+        if self.keep_copy(env, identity, u64::MAX).await? {
+            return Ok(());
+        }
+        Err(io::Error::other(format!(
+            "{}, so a repair must first copy the data directory: free twice its size on this disk, and start the node again",
+            self.0
         )))
     }
 
     /// Copies the node's files, and warns. Returns false if they are too large. Blocks.
-    pub(crate) async fn keep_copy(&self, env: &Env, identity: &Identity, bytes_max: u64) -> io::Result<bool> {
+    async fn keep_copy(&self, env: &Env, identity: &Identity, bytes_max: u64) -> io::Result<bool> {
         let room = room_for_copy(env, identity.dir()).await;
         // Nothing below yields, so no other shard can choose the same directory.
         let copy = DroppedData::of(env, identity.dir(), self.0.clone(), 1)?;
@@ -68,7 +83,7 @@ impl Uncompared {
     }
 
     /// The message of a node that has made no copy.
-    pub(crate) fn refusal(&self) -> String {
+    fn refusal(&self) -> String {
         format!(
             "{}, and this node cannot keep a copy, so it refuses a snapshot that would replace that history",
             self.0

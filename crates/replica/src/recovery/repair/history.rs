@@ -3,12 +3,12 @@
 use std::io;
 
 use futures_util::future::try_join_all;
-use quorate_log::{IndexTerm, Log, ShardId, stored_commits};
+use quorate_log::{IndexTerm, Log, SalvagedEntry, ShardId, salvage_all, stored_commits};
 
 use super::peers::Client;
 use crate::codec::decode;
 use crate::identity::contradiction::{Cause, Contradiction};
-use crate::identity::position::{Position, first_term_conflict};
+use crate::identity::position::{Position, covers, first_collision, first_term_conflict, sorted};
 use crate::raft::history::summary::LogSummary;
 use crate::raft::history::uncompared::Uncompared;
 use crate::recovery::data_directory::snapshot_dir;
@@ -19,20 +19,62 @@ use crate::transport::repair::RepairRequest;
 #[derive(Default)]
 pub(super) struct Checked {
     /// The peers that have not responded, on which the repair must not rely.
-    silent: Vec<String>,
+    pub(super) silent: Vec<String>,
     /// Set if no peer could confirm this node's history.
     pub(super) uncompared: Option<Uncompared>,
     /// The longest summary of a peer.
     pub(super) summary: Vec<Position>,
 }
 
+/// What a damaged log shows of one shard, also behind the damage.
+#[derive(Clone, Copy)]
+struct Damaged<'a> {
+    committed: IndexTerm,
+    entries: &'a [SalvagedEntry],
+}
+
+impl Damaged<'_> {
+    fn position(self, (index, term): IndexTerm) -> Option<Position> {
+        let entry = &self.entries[self.entries.binary_search_by_key(&index, |it| it.index).ok()?];
+        // The damage may hide the truncation of an entry of another term.
+        (entry.term == term).then_some(Position { index, term, checksum: Some(entry.crc) })
+    }
+
+    /// The last committed entry, and the earlier ones that a summary samples.
+    fn to_compare_with(self, other: &[Position]) -> Vec<Position> {
+        let (index, term) = self.committed;
+        let last = self.position(self.committed).unwrap_or(Position { index, term, checksum: None });
+        let sampled =
+            other.iter().filter(|it| it.index < index).filter_map(|it| self.position((it.index, it.term)));
+        sampled.chain([last]).collect()
+    }
+
+    /// Whether a summary [covers] the committed entries. `readable` is the part before the damage.
+    fn is_covered_by(self, other: &[Position], readable: &LogSummary) -> bool {
+        let (end, _) = self.committed;
+        let own = [readable.up_to(end.saturating_sub(1)), self.to_compare_with(other)].concat();
+        covers(other, &sorted(own), end)
+    }
+}
+
 impl Client {
-    /// [Checks](Self::check_history) each shard of a damaged log. Returns the silent peers.
-    pub(super) async fn check_all_histories(&self, log: &Log) -> io::Result<Vec<String>> {
-        let marks = stored_commits(&*self.dialer.env.disk, &self.dialer.identity.dir().join("log"))?;
-        try_join_all(marks.into_iter().map(|(shard, mark)| self.check_history(log, shard, Some(mark))))
-            .await
-            .map(|all| all.into_iter().flat_map(|checked| checked.silent).collect())
+    /// [Checks](Self::check_history) each shard of a damaged log. The result has no summary.
+    pub(super) async fn check_all_histories(&self, log: &Log) -> io::Result<Checked> {
+        let (disk, dir) = (&*self.dialer.env.disk, self.dialer.identity.dir().join("log"));
+        // An unreadable segment must not prevent its repair. The terms are still compared.
+        let salvaged = salvage_all(disk, &dir).unwrap_or_default();
+        let checks = stored_commits(disk, &dir)?.into_iter().map(|(shard, committed)| {
+            let entries = salvaged.get(&shard).map_or(&[][..], Vec::as_slice);
+            self.check_history(log, shard, Some(Damaged { committed, entries }))
+        });
+
+        let mut all = Checked::default();
+        for checked in try_join_all(checks).await? {
+            all.silent.extend(checked.silent);
+            // Peers of an earlier release have no summary.
+            all.uncompared = all.uncompared.or(checked.uncompared.filter(|_| !checked.summary.is_empty()));
+        }
+        Ok(all)
     }
 
     /// Checks the peer that has sent a snapshot. If it has no summary, the other peers stand in for it. `None` if it does not respond.
@@ -51,39 +93,40 @@ impl Client {
     }
 
     /// Stores a contradiction, and fails, if a peer has replaced a committed entry of this log.
-    ///
-    /// `behind_damage` is a committed entry that the readable part of the log may lack.
     async fn check_history(
         &self,
         log: &Log,
         shard: ShardId,
-        behind_damage: Option<IndexTerm>,
+        damaged: Option<Damaged<'_>>,
     ) -> io::Result<Checked> {
         let Dialer { env, identity, .. } = &self.dialer;
         let dir = snapshot_dir(identity.dir(), shard);
         let own = LogSummary::open(log.clone(), shard, env.disk.clone(), dir, identity.cluster());
         let forced_term = identity.proposal_floor();
-        let mark = behind_damage.filter(|(_, term)| *term >= forced_term).map(|(index, term)| Position {
-            index,
-            term,
-            checksum: None,
-        });
+        let uncompared_by = |other: &[Position]| match damaged {
+            Some(it) if it.is_covered_by(other, &own) => None,
+            Some(it) => Uncompared::up_to(identity, shard, it.committed),
+            None => Uncompared::find(&own, identity, 0, other),
+        };
 
-        let mut checked =
-            Checked { uncompared: Uncompared::find(&own, identity, 0, &[]), ..Checked::default() };
+        let mut checked = Checked { uncompared: uncompared_by(&[]), ..Checked::default() };
         for peer in &self.addrs {
             let Ok(mut other) = self.summary_of(peer, shard).await else {
                 checked.silent.push(peer.clone());
                 continue;
             };
-            checked.uncompared = checked.uncompared.and(Uncompared::find(&own, identity, 0, &other));
+            checked.uncompared = checked.uncompared.and(uncompared_by(&other));
             if other.len() > checked.summary.len() {
                 checked.summary.clone_from(&other);
             }
 
             let in_log = own.first_conflict(&other, forced_term);
             other.retain(|position| position.term >= forced_term);
-            if let Some(index) = in_log.or(first_term_conflict(mark.as_slice(), &other)) {
+            let mut salvaged = damaged.map(|it| it.to_compare_with(&other)).unwrap_or_default();
+            salvaged.retain(|position| position.term >= forced_term);
+            let behind_damage = first_collision(&salvaged, &other).or(first_term_conflict(&salvaged, &other));
+
+            if let Some(index) = in_log.or(behind_damage) {
                 let cause = Cause::OtherHistory { shard: shard.0, index };
                 let addresses = vec![peer.clone()];
                 return Err(identity.store_contradiction(Contradiction { cause, common: None, addresses }));

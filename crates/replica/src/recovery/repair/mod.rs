@@ -29,8 +29,16 @@ use quorate_log::{Damage, DamagedEntry, Log, Options, Patch, Recovery, Remedy};
 use crate::durable::durable;
 use crate::identity::Identity;
 use crate::identity::secret::Secret;
+use crate::raft::history::uncompared::Uncompared;
 use crate::transport::repair::RepairRequest;
 use peers::RepairPeers;
+
+/// How the peers allow a damaged log to be repaired.
+enum Method {
+    /// With an entry from the peer at this address.
+    Patch(Patch, String),
+    Cut(Option<Uncompared>),
+}
 
 /// Opens the log of a starting node, and repairs its data directory if necessary.
 pub struct Repair {
@@ -93,21 +101,28 @@ impl Repair {
             let attempt = async |peers: &peers::Client| match fetch_entry(peers, entry.as_ref()).await {
                 None if may_discard && others_have_everything(peers, &[]).await => {
                     match peers.check_all_histories(&log).await {
-                        Ok(silent) => others_have_everything(peers, &silent).await.then_some(Ok(None)),
+                        Ok(checked) => others_have_everything(peers, &checked.silent)
+                            .await
+                            .then_some(Ok(Method::Cut(checked.uncompared))),
                         Err(contradiction) => Some(Err(contradiction)),
                     }
                 }
-                fetched => fetched.map(|patch| Ok(Some(patch))),
+                fetched => fetched.map(|(patch, peer)| Ok(Method::Patch(patch, peer))),
             };
             match self.peers.wait_for(&damage, attempt).await?.transpose()? {
                 None => return Ok((log, recovery)),
-                Some(Some((patch, peer))) => {
+                Some(Method::Patch(patch, peer)) => {
                     patch.apply(&*disk)?;
                     self.identity
                         .integrity()
                         .repaired(&damage, format_args!("the entry was copied from {peer}"));
                 }
-                Some(None) => return self.discard(&dir, options, &damage).await,
+                Some(Method::Cut(uncompared)) => {
+                    if let Some(uncompared) = uncompared {
+                        uncompared.keep_before_repair(&self.env, &self.identity).await?;
+                    }
+                    return self.discard(&dir, options, &damage).await;
+                }
             }
         }
     }

@@ -11,7 +11,6 @@ use quorate_log::{IndexTerm, Log, ShardId};
 use super::history::Checked;
 use super::peers::Client;
 use super::{Repair, quarantine};
-use crate::advice::REPLACE_NODE_ADVICE;
 use crate::durable::durable;
 use crate::raft::history::summary::LogSummary;
 use crate::recovery::data_directory::{snapshot_dir, snapshot_files, snapshots_of};
@@ -170,10 +169,8 @@ impl Repair {
         if log.term_of(shard, last.0) == Some(last.1) {
             return Ok(());
         }
-        if let Some(uncompared) = checked.uncompared
-            && !uncompared.keep_copy(env, identity, u64::MAX).await?
-        {
-            return Err(io::Error::other(format!("{}. {REPLACE_NODE_ADVICE}", uncompared.refusal())));
+        if let Some(uncompared) = checked.uncompared {
+            uncompared.keep_before_repair(env, identity).await?;
         }
 
         let dir = snapshot_dir(identity.dir(), shard);

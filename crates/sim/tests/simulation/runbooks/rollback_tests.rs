@@ -256,46 +256,82 @@ fn a_follower_takes_a_lost_summary_from_its_leader() {
     prove(scenario, &[Bug::LostSummaryStaysLost]);
 }
 
+/// Destroys record headers near the start of the log.
+fn damage_log(it: &mut Operator, n: usize) {
+    let names = it.disk(n).list("data/log");
+    let segment = names.iter().find(|name| name.ends_with(".log")).expect("it has a log");
+    // The header of a segment has 4,096 bytes.
+    for at in 4500..4900 {
+        it.disk(n).flip_bit(format!("data/log/{segment}"), at, 0).expect("the file is longer");
+    }
+}
+
 #[test]
 fn a_node_keeps_a_copy_of_a_history_that_the_leader_cannot_compare() {
-    let scenario = || {
+    fn scenario(is_damaged: bool) {
         let (mut it, abandoned, _) = compacted_fork();
         (0..2).for_each(|n| lose_summary(&mut it, n));
         it.restart(&[0, 1]);
         it.next_write(0);
+        if is_damaged {
+            damage_log(&mut it, 2);
+        }
         it.start(2);
         it.next_write(2);
 
         let warnings = it.hosts[2].sim.with_cluster(&it.world, |cluster| cluster.warnings().join("; "));
         assert!(warnings.as_ref().is_some_and(|text| text.contains("dropped-1 has")), "{warnings:?}");
+        assert_eq!(it.disk(2).list("data/quarantine").is_empty(), !is_damaged);
         it.stop(2);
-        let log = it.disk(2).list("data/log").into_iter().map(|name| Path::new("data/log").join(name));
-        it.disk(2).apply(&Vec::from_iter(log.map(|path| Op::Remove { path }))).expect("the node is down");
+        for dir in ["data/log", "data/quarantine"] {
+            let files = it.disk(2).list(dir).into_iter().map(|name| Path::new(dir).join(name));
+            it.disk(2)
+                .apply(&Vec::from_iter(files.map(|path| Op::Remove { path })))
+                .expect("the node is down");
+        }
         assert!(it.read_disk(2).contains(&abandoned));
-    };
-    prove(scenario, &[Bug::UncomparedLogIsReplaced]);
+    }
+    prove(|| scenario(false), &[Bug::UncomparedLogIsReplaced]);
+    prove(|| scenario(true), &[Bug::UncomparedLogIsReplaced]);
 }
 
 #[test]
 fn a_repair_does_not_cut_off_another_history() {
-    let scenario = || {
+    fn scenario(restarts: usize) {
         let mut it = cluster(3, 0, &[]);
-        let (abandoned, _) = abandon_last_node(&mut it, 0);
-        // The damage destroys record headers long before the fork.
-        let segment = it
-            .disk(2)
-            .list("data/log")
-            .into_iter()
-            .find(|name| name.ends_with(".log"))
-            .expect("it has a log");
-        (400..800).for_each(|at| {
-            it.disk(2).flip_bit(format!("data/log/{segment}"), at, 0).expect("the file is longer")
-        });
+        let (abandoned, _) = abandon_last_node(&mut it, restarts);
+        it.run_for(10 * SECOND);
+        damage_log(&mut it, 2);
         it.start(2);
         it.assert_stops(2, 0);
         assert!(it.read_disk(2).contains(&abandoned));
+    }
+    prove(|| scenario(0), &[Bug::CommitIndexForgotten]);
+    // Both histories may then end in the same term.
+    prove(|| scenario(1), &[]);
+}
+
+#[test]
+fn the_arbiter_stops_a_copy_from_before_the_standby_joined() {
+    let scenario = || {
+        let mut it = (0..).map(Operator::new).find(|it| it.arbiter.is_some()).expect("some seed fits");
+        it.create_cluster(1, 1);
+        it.run_for(2 * SECOND);
+        it.hosts[0].copies.truncate(1);
+        it.revert_to_last_copies(&[0]);
+        it.destroy(1);
+
+        let since = it.now();
+        it.start(0);
+        it.run_for(5 * SECOND);
+        assert!(it.history.latest(0).is_none_or(|write| write.sent < since));
+        let warnings = it.hosts[0].sim.with_cluster(&it.world, |cluster| cluster.warnings().join("; "));
+        assert!(warnings.as_ref().is_some_and(|text| text.contains("restored copy")), "{warnings:?}");
+
+        it.continue_from(0);
+        it.next_write(0);
     };
-    prove(scenario, &[Bug::CommitIndexForgotten]);
+    prove(scenario, &[Bug::RegionLeaseIgnored]);
 }
 
 #[test]
