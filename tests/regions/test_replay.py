@@ -256,3 +256,18 @@ def test_a_key_that_may_have_been_deleted_is_created_on_request(node, tmp_path):
     assert code == 1 and text.count("--create-missing") == 1 and "withheld writes: 3." in text, text
     assert "withheld writes: 2." in replay(node, file, "--create-missing")[1]
     assert node.call("MGET", *keys) == [b"lost", None, b"1"]
+
+
+def test_a_restore_that_merges_logs_brings_no_deleted_key_back(make_cluster, tmp_path):
+    node = make_cluster(["shards=2", "shard-logs=separate"]).start(1).nodes[0]
+    eventually(lambda: node.digest(1), "the second log runs")
+    keys = [f"k{n}" for n in range(20)]
+    for key in keys:
+        node.call("SET", key, 1)
+        node.call("DEL", key)
+    node.terminate()
+    anew = make_cluster()
+    assert run("restore", node.folder, "--data-dir", anew.folder / "node1")[0] == 0
+    restored = anew.add(join=False)
+    eventually(lambda: restored.call("SET", "other", 1), "the restored node serves")
+    assert "withheld writes: 20." in replay(restored, file_of(tmp_path, [("SET", key, "lost") for key in keys]))[1]

@@ -59,6 +59,12 @@ impl Keyspace {
         let (mut value, mut step) = (Vec::new(), Vec::new());
         for db in 0..self.databases() {
             let database = std::mem::replace(&mut self.databases[db], Database::new());
+            // A replay of lost writes needs these to recognize deleted keys.
+            let empty = &mut self.databases[db];
+            empty.watch_versions.clone_from(&database.watch_versions);
+            (empty.flushed_version, empty.swapped_version) =
+                (database.flushed_version, database.swapped_version);
+
             for (_, record) in database.table.iter_from(0).filter(|(_, record)| !self.is_expired(record)) {
                 value.clear();
                 step.clear();

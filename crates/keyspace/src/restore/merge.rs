@@ -87,6 +87,7 @@ impl Keyspace {
     pub fn merge(mut self, others: Vec<Self>) -> Result<Self, MergeError> {
         Self::check_slots(&std::iter::once(&self).chain(&others).collect::<Vec<_>>())?;
         for mut other in others {
+            self.lose_deletions_of(&other);
             self.take_keys_of(&mut other)?;
             self.take_rest_of(&other);
             if other.settings.arrived_version > 0

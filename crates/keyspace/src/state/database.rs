@@ -263,7 +263,7 @@ impl WatchVersions {
     }
 
     /// Records that any key may have been created or deleted at `version`.
-    fn record_all(&mut self, version: u64) {
+    pub(super) fn record_all(&mut self, version: u64) {
         self.versions_mut().iter_mut().for_each(|last| *last = version.max(*last));
     }
 

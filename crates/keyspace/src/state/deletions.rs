@@ -201,6 +201,18 @@ impl Keyspace {
         saved.newest.into_iter().for_each(|deletion| self.deletions.add(deletion, bytes_max));
     }
 
+    /// Called before a restore merges another log into this one. The versions of two logs cannot be compared, so any key may have changed.
+    pub(crate) fn lose_deletions_of(&mut self, other: &Self) {
+        let version = self.version().max(other.version());
+        for (ours, theirs) in self.databases.iter_mut().zip(&other.databases) {
+            if !theirs.table.is_empty() || !theirs.watch_versions.versions().is_empty() {
+                ours.watch_versions.record_all(version);
+                ours.flushed_version = version;
+            }
+        }
+        self.deletions.forks.insert(self.term() + 1, 0);
+    }
+
     /// The version of a key's last recorded write, and an upper bound on its last one. It may have been flushed later, or have migrated.
     pub(crate) fn last_write_of(&self, db: usize, key: &[u8]) -> [u64; 2] {
         let database = &self.databases[db];

@@ -370,6 +370,15 @@ fn a_region_that_has_joined_after_a_takeover_lacks_the_deletions() {
     assert!(reported(&file, &mut group.regions[joined].leader).contains("--create-missing"));
 }
 
+#[test]
+fn a_restore_without_its_keys_keeps_the_deletions() {
+    let (mut fork, file) = before_replay("PING", "SET k lost; SET other lost", "SET k 1; DEL k");
+    fork.target.drain_keys(|_, _| Err(())).unwrap();
+    restart(&mut fork.target);
+    assert!(reported(&file, &mut fork).contains("may have changed"));
+    assert_eq!(fork.read("EXISTS k k other"), ":1");
+}
+
 impl Target for Replica {
     fn keyspace(&self) -> &Keyspace {
         &self.keyspace

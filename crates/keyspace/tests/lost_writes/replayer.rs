@@ -53,7 +53,9 @@ pub(crate) fn read(keyspace: &Keyspace, db: usize, line: &[&[u8]]) -> Value {
     let mut bytes = Vec::new();
     let reply = &mut Reply::new(&mut bytes, Protocol::Resp2);
     match line {
-        [b"QUORATE", _, query @ ..] => assert!(keyspace.answer_replay(DEFAULT_USER, query, reply).unwrap()),
+        [b"QUORATE", _, query @ ..] => {
+            assert!(keyspace.answer_replay(&[], DEFAULT_USER, query, reply).unwrap())
+        }
         _ => _ = keyspace.read(db, line, keyspace.time_ms(), 0, reply),
     }
     let mut decoder = ValueDecoder::new(ValueLimits::default());

@@ -170,11 +170,13 @@ pub(super) fn digest(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Comm
         [form, _, _, key] if form.eq_ignore_ascii_case(b"key") => cx.node.shards.with_key(key),
         _ => &cx.node.replica,
     };
-    if log.with_keyspace(|k| k.answer_replay(cx.connection.auth.user.get(), &args[2..], reply))? {
+    let (all, user) = (cx.node.shards.all(), cx.connection.auth.user.get());
+    if quorate_replica::Replica::with_keyspaces(all, |logs| {
+        log.with_keyspace(|k| k.answer_replay(logs, user, &args[2..], reply))
+    })? {
         return Ok(());
     }
 
-    let all = cx.node.shards.all();
     let shards = match args[2..] {
         [] => all,
         [_] => {

@@ -17,12 +17,13 @@ const NOT_ADMIN: CommandError =
     CommandError::fixed("NOPERM this form of QUORATE DIGEST needs the permission for ACL SETUSER");
 
 impl Keyspace {
-    /// Answers the words after `QUORATE DIGEST`. Returns false if they are another form.
+    /// Answers the words after `QUORATE DIGEST`. Returns false if they are another form. `logs` are all logs of this node.
     ///
     /// # Errors
     /// If the user is no administrator, or a number is invalid.
     pub fn answer_replay(
         &self,
+        logs: &[&Self],
         user: u64,
         args: &[&[u8]],
         reply: &mut Reply<'_>,
@@ -36,7 +37,13 @@ impl Keyspace {
             }
             (b"KEY", [fork, db, key]) => {
                 let fork = hex::decode(fork).ok().and_then(|bytes| from_bytes(&bytes).ok());
-                self.reply_versions(&fork.ok_or(CommandError::SYNTAX)?, integer(db)? as usize, key, reply);
+                self.reply_versions(
+                    logs,
+                    &fork.ok_or(CommandError::SYNTAX)?,
+                    integer(db)? as usize,
+                    key,
+                    reply,
+                );
             }
             (b"WATCH", [prefix, name]) => match self.key_that_watches(prefix, name) {
                 Some(key) => reply.bulk(&key),
@@ -75,7 +82,7 @@ impl Keyspace {
     }
 
     /// Replies with the fields of [`super::keys::Versions`], or with null if this node does not have the key as it is.
-    fn reply_versions(&self, fork: &Fork, db: usize, key: &[u8], reply: &mut Reply<'_>) {
+    fn reply_versions(&self, logs: &[&Self], fork: &Fork, db: usize, key: &[u8], reply: &mut Reply<'_>) {
         let is_merging = self.regions().is_some_and(|regions| regions.installing.is_some());
         if db >= self.databases() || self.is_metadata_only() || !self.owns(key) || is_merging {
             return reply.null();
@@ -84,10 +91,12 @@ impl Keyspace {
         let [recorded, mut written] = self.last_write_of(db, key);
         if !self.exists_at(db, key, 0) {
             // It may have been deleted in another log or region.
+            let may_have_had = |log: &&Self| db < log.databases() && log.last_write_of(db, key) != [0; 2];
             written = written.max(match (fork, self.regions()) {
                 (Fork::Region { seen, .. }, Some(regions)) => {
                     regions.last_unseen_removal(self.hash(key), seen)
                 }
+                (Fork::Unknown, _) if logs.iter().any(may_have_had) => 1,
                 (Fork::Unknown, regions) => regions.is_some_and(Regions::has_joined_after_removal).into(),
                 _ => self.settings.arrived_version,
             });
