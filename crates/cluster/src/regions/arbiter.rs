@@ -29,7 +29,10 @@ if timeline and tonumber(timeline) > tonumber(ARGV[1]) and region ~= ARGV[2] and
   return tonumber(timeline)
 end
 redis.call('HSET', KEYS[1], 'timeline', ARGV[1], 'claimed-by', '', 'lag', ARGV[3])
-if ARGV[6] ~= '0' then redis.call('HSET', KEYS[1], 'stored-on', ARGV[1], 'stored', ARGV[6]) end
+local stored_on = redis.call('HMGET', KEYS[1], 'stored-on')[1]
+if ARGV[6] ~= '0' or (stored_on and tonumber(stored_on) < tonumber(ARGV[1])) then
+  redis.call('HSET', KEYS[1], 'stored-on', ARGV[1], 'stored', ARGV[6])
+end
 redis.call('SET', KEYS[2], ARGV[2], 'PX', ARGV[5])
 return 0";
 
@@ -58,12 +61,14 @@ redis.call('HSET', KEYS[1], 'timeline', ARGV[3], 'claimed-by', claimant)
 return 0";
 
 /// Arguments: timeline, region, and optionally a node to record as removed. Returns 0, or why the region may not act as the primary.
+///
+/// A removal gives up the entries of that node, which a restored primary region may lack.
 const CONFIRM: &str = "\
 local timeline, region = unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claimed-by'))
 if timeline and tonumber(timeline) > tonumber(ARGV[1]) and region ~= ARGV[2] then
   return 'the arbiter knows of a later takeover, so this region is no longer the primary'
 end
-if ARGV[3] then redis.call('HSET', KEYS[1], 'removed:' .. ARGV[3], 'on ' .. ARGV[1]) end
+if ARGV[3] then redis.call('HSET', KEYS[1], 'removed:' .. ARGV[3], 'on ' .. ARGV[1], 'stored', '0') end
 return 0";
 
 /// The refusal of a claim that another node of the region may still make.

@@ -237,7 +237,7 @@ impl Monitor {
         );
         if has_two {
             // After a removal of the standby, this region serves without a pause.
-            self.stored_in_both.get_or_insert_default();
+            self.stored_in_both = Some((0, 0));
         } else {
             regions.heard().report = None;
         }
