@@ -84,6 +84,11 @@ pub(crate) fn covers(other: &[Position], own: &[Position], end: u64) -> bool {
     term_at(other, end) == Some(term) && shares_checksum
 }
 
+/// Whether a log has an entry of this term or a later one.
+pub(crate) fn has_reached(positions: &[Position], term: u64) -> bool {
+    positions.last().is_some_and(|last| last.term >= term)
+}
+
 fn at_or_after(positions: &[Position], index: u64) -> Option<&Position> {
     positions.get(positions.partition_point(|position| position.index < index))
 }

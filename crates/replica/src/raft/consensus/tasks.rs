@@ -116,7 +116,7 @@ impl Consensus {
                 self.clock.retain(&view.members);
             }
         }
-        self.history.set_membership(self.membership_index(), view.voters.len());
+        self.history.set_membership(self.membership_index(), &view.voters);
         let is_alone = view.voters == [self.identity.node_id()];
         alone.store(is_alone, Ordering::Relaxed);
         // The membership of the other shards follows that of shard 0.

@@ -24,6 +24,7 @@ pub(crate) mod summary;
 pub(crate) mod uncompared;
 
 use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -37,7 +38,9 @@ use super::state_machine::Event;
 use crate::codec::{decode_vote, encode};
 use crate::identity::Identity;
 use crate::identity::contradiction::{Cause, Contradiction};
-use crate::identity::position::{Position, first_collision, first_term_conflict, is_fork_point, sorted};
+use crate::identity::position::{
+    Position, first_collision, first_term_conflict, has_reached, is_fork_point, sorted,
+};
 use crate::transport::history::{HistoryReport, KnownMember, QuorumState, exchanges_reports};
 use crate::transport::{Class, Connection, Peers};
 use crate::types::{Entry, LogId, NodeId, TypeConfig, Vote, term_of};
@@ -57,6 +60,7 @@ pub(crate) struct History {
     events: mpsc::UnboundedSender<Event>,
     /// The fields that follow from the membership.
     membership: Mutex<QuorumState>,
+    is_only_voter: AtomicBool,
     /// The warning whose deletion permits a snapshot; see [`uncompared`].
     refusal: Mutex<Option<String>>,
 }
@@ -68,12 +72,21 @@ impl History {
         freshness: Arc<ReadFreshness>,
         events: mpsc::UnboundedSender<Event>,
     ) -> Self {
-        Self { summary, identity, freshness, events, membership: Mutex::default(), refusal: Mutex::default() }
+        Self {
+            summary,
+            identity,
+            freshness,
+            events,
+            membership: Mutex::default(),
+            is_only_voter: AtomicBool::new(false),
+            refusal: Mutex::default(),
+        }
     }
 
-    pub(super) fn set_membership(&self, membership_index: u64, voters: usize) {
+    pub(super) fn set_membership(&self, membership_index: u64, voters: &[NodeId]) {
+        self.is_only_voter.store(voters == [self.identity.node_id()], Ordering::Relaxed);
         *self.membership.lock().expect("not poisoned") =
-            QuorumState { is_serving: false, has_one_voter: voters == 1, membership_index };
+            QuorumState { is_serving: false, has_one_voter: voters.len() == 1, membership_index };
     }
 
     pub(super) fn record_commit(&self, index: u64) {
@@ -237,7 +250,10 @@ impl History {
     }
 
     fn first_conflict(&self, other: &[Position]) -> Option<u64> {
-        self.summary.first_conflict(other, self.identity.proposal_floor())
+        let forced_term = self.identity.proposal_floor();
+        // No recovery replaces what a single voter has committed, unless that voter is a copy which has served beside its cluster.
+        let keeps_all = self.is_only_voter.load(Ordering::Relaxed) && has_reached(other, forced_term);
+        self.summary.first_conflict(other, if keeps_all { 0 } else { forced_term })
     }
 
     fn resolve_conflict(&self, other: &HistoryReport, index: u64) {

@@ -13,7 +13,7 @@ use tokio::sync::oneshot;
 use crate::codec::{decode, encode};
 use crate::durable::write_atomically;
 use crate::identity::position::{
-    Position, SAMPLED_OFFSETS, covers, first_collision, first_term_conflict, sorted, summarize,
+    Position, SAMPLED_OFFSETS, covers, first_collision, first_term_conflict, has_reached, sorted, summarize,
 };
 
 /// The file has a CRC-32C, the cluster ID and the positions.
@@ -89,7 +89,8 @@ impl LogSummary {
         let collision = first_collision(&own, other);
 
         own.retain(|position| position.index <= committed && position.term >= forced_term);
-        let other = &other[other.partition_point(|position| position.term < forced_term)..];
+        // A log that has reached that term will keep its earlier entries.
+        let other = if has_reached(other, forced_term) { other } else { &[] };
         collision.into_iter().chain(first_term_conflict(&own, other)).min()
     }
 
