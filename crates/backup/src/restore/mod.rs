@@ -37,19 +37,25 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
         return verify(&env, command);
     }
     if let (Some(into), Some(pattern)) = (&command.into, &command.pattern) {
-        keys::run(command, into, pattern, || Ok(load_state(&env, command)?.0))?;
+        keys::run(command, into, pattern, || load_state(&env, open_source(&env, command)?.0, command))?;
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(dir) = &command.data_dir {
         quorate_replica::recovery::restore::check_empty(&env, dir)?;
     }
-    let predecessor = command.replace.as_deref().map(cluster_with_secret_in).transpose()?;
+    let mut predecessor = command.replace.as_deref().map(cluster_with_secret_in).transpose()?;
     if let (Some(dir), Some(path)) = (&command.data_dir, &command.keys_to) {
         ensure!(
             !std::path::absolute(path)?.starts_with(std::path::absolute(dir)?),
             "--keys-to must be outside of --data-dir"
         );
-        let (source, condition) = open_source(&env, command)?;
+    }
+
+    let (source, condition) = open_source(&env, command)?;
+    if let RecoverySource::Backups(archive) = &source {
+        predecessor = predecessor.map(|it| it.with_chain(archive.chain()));
+    }
+    if let (Some(dir), Some(path)) = (&command.data_dir, &command.keys_to) {
         let (state, keys) = keys_file::write(&env, source, target(command), path)?;
         let found = summary(&state, keys, condition);
         // The file fits only this attempt, and would make the next one fail.
@@ -63,7 +69,7 @@ pub fn run(command: &cli::Restore) -> anyhow::Result<ExitCode> {
         )?;
         return Ok(ExitCode::SUCCESS);
     }
-    let (state, condition) = load_state(&env, command)?;
+    let state = load_state(&env, source, command)?;
     let found = describe(&state, wall_ms(), condition);
     let then = match &command.data_dir {
         None => {
@@ -146,9 +152,8 @@ fn print_note(note: String) {
     let _ = writeln!(io::stderr(), "quorate: {note}");
 }
 
-fn load_state(env: &Env, command: &cli::Restore) -> anyhow::Result<(Keyspace, &'static str)> {
-    let (source, condition) = open_source(env, command)?;
-    Ok((point_in_time::state_at_with_notes(env, source, target(command), &mut print_note)?, condition))
+fn load_state(env: &Env, source: RecoverySource, command: &cli::Restore) -> anyhow::Result<Keyspace> {
+    Ok(point_in_time::state_at_with_notes(env, source, target(command), &mut print_note)?)
 }
 
 /// Creates the data directory of the first node of a new cluster. Returns instructions for the operator.

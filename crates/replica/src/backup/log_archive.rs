@@ -275,6 +275,12 @@ impl Archive {
         }
     }
 
+    /// The cluster ID in the names of its files.
+    #[must_use]
+    pub fn chain(&self) -> &str {
+        &self.backups[0].cluster
+    }
+
     /// Whether the caller selected one base backup.
     pub(crate) fn is_single_backup(&self) -> bool {
         self.is_single_backup

@@ -16,7 +16,7 @@ use super::{Identity, IdentityFile};
 use crate::types::{Member, NodeId};
 
 /// Nodes that fork in the same second pick terms that are this far apart.
-const TERMS_PER_NODE: u64 = 1024;
+pub(crate) const TERMS_PER_NODE: u64 = 1024;
 /// A timeline remembers this many inherited terms. A node whose log ends before them is copied anew.
 const ANCESTRY_MAX: usize = 256;
 /// A timeline remembers this many former addresses, clusters and timelines.

@@ -14,7 +14,7 @@ use quorate_keyspace::Keyspace;
 use super::unsafe_recovery::inspect;
 use crate::identity::Identity;
 use crate::identity::secret::Secret;
-use crate::identity::timeline::{ANY_CLUSTER, Timeline};
+use crate::identity::timeline::{ANY_CLUSTER, TERMS_PER_NODE, Timeline};
 use crate::raft::timelines::TimelineClient;
 use crate::types::{Member, NodeId};
 
@@ -26,6 +26,8 @@ pub struct Predecessor {
     /// The new cluster keeps it, because only an authenticated message stops a node (R92).
     pub(super) secret: Option<Secret>,
     clusters: Vec<u64>,
+    /// The ID of the backup chain that is restored.
+    chain: Option<u64>,
     timeline: Timeline,
     members: BTreeMap<NodeId, Member>,
     /// Whether the operator has not asked for the replacement explicitly.
@@ -72,6 +74,12 @@ impl Predecessor {
         Self { secret: Some(secret), clusters: vec![ANY_CLUSTER], ..Self::default() }
     }
 
+    /// Names the backup chain that is restored. If a separate database has written it, nothing else identifies that cluster.
+    #[must_use]
+    pub fn with_chain(self, chain: &str) -> Self {
+        Self { chain: u64::from_str_radix(chain, 16).ok(), ..self }
+    }
+
     /// The cluster of a data directory, whether or not it still serves. Blocks.
     pub fn named_by_operator(env: &Env, dir: &Path) -> io::Result<Self> {
         let mut this = Self::of_directory(env, dir)?;
@@ -86,6 +94,11 @@ impl Predecessor {
     pub(super) fn with_origin_of(mut self, state: &Keyspace) -> Self {
         if let Some(id) = state.cluster_id().filter(|_| self.clusters == [ANY_CLUSTER]) {
             self.clusters.push(u128::from_le_bytes(id) as u64);
+        }
+        if let Some(chain) = self.chain {
+            // This inverts `Identity::backup_cluster`. The timeline is the first one, or that of the last term. The wrong ID matches no cluster.
+            let timelines = [0, state.term() - state.term() % TERMS_PER_NODE];
+            self.clusters.extend(timelines.map(|term| chain ^ term.reverse_bits()));
         }
         self
     }

@@ -238,8 +238,10 @@ impl Operator {
     fn restore_on(&mut self, n: usize, chain: &str, replaced: Option<&Secret>) {
         self.note(format!("{}> quorate restore --cluster {chain}", name(n)));
         for is_first in [true, false].into_iter().take(self.rng.usize(1..=2)) {
-            let (state, predecessor) =
-                (self.backups.load(chain), replaced.cloned().map(Predecessor::with_secret));
+            let (state, predecessor) = (
+                self.backups.load(chain),
+                replaced.cloned().map(|secret| Predecessor::with_secret(secret).with_chain(chain)),
+            );
             let tool = async move |env: Env| {
                 restore::restore_replacing(&env, state?, Path::new(DATA), predecessor).await
             };

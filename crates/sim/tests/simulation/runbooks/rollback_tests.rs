@@ -335,6 +335,75 @@ fn the_arbiter_stops_a_copy_from_before_the_standby_joined() {
 }
 
 #[test]
+fn the_arbiter_stops_a_longer_copy_after_a_takeover() {
+    let mut it = (0..).map(Operator::new).find(|it| it.arbiter.is_some()).expect("some seed fits");
+    it.create_cluster(1, 1);
+    it.run_for(2 * SECOND);
+    let end = it.view(0).expect("it runs").last;
+    it.hosts[0].copies.truncate(1);
+    it.revert_to_last_copies(&[0]);
+    it.cut_off(&[0], false);
+    it.start(0);
+    assert!(it.run_until(60 * SECOND, |it| it.view(0).is_some_and(|view| view.last > end)));
+    it.next_write(1);
+
+    it.cut_off(&[0], true);
+    it.run_for(5 * SECOND);
+    let since = it.now();
+    it.run_for(5 * SECOND);
+    assert!(it.history.latest(0).is_none_or(|write| write.sent < since) && it.is_running(0));
+}
+
+#[test]
+fn a_restored_region_serves_after_the_removal_of_its_standby() {
+    let mut it = (0..).map(Operator::new).find(|it| it.arbiter.is_some()).expect("some seed fits");
+    it.create_cluster(1, 1);
+    it.copy_volumes(&[0]);
+    it.run_for(20 * SECOND);
+    it.destroy(1);
+    it.revert_to_last_copies(&[0]);
+    it.start(0);
+    it.next_write(0);
+
+    it.call(0, "QUORATE REGION REMOVE west").expect("east serves");
+    it.run_for(3 * SECOND);
+    it.next_write(0);
+}
+
+#[test]
+fn a_copy_that_continues_on_a_later_timeline_stops_and_keeps_its_writes() {
+    let mut it = cluster(3, 1, &[]);
+    it.kill(3);
+    it.run_for(2 * SECOND);
+    it.call(0, "QUORATE REGION TAKEOVER west").expect("west is silent");
+    it.next_write(1);
+    it.hosts[0].copies.truncate(1);
+    it.revert_to_last_copies(&[0]);
+    it.cut_off(&[0], true);
+    it.start(0);
+    let only_on_copy = it.next_write(0);
+
+    it.cut_off(&[], true);
+    it.assert_stops(0, 1);
+    assert!(it.read_disk(0).contains(&only_on_copy));
+}
+
+#[test]
+fn a_restore_fences_the_separate_database_that_it_replaces() {
+    let mut it = cluster(1, 0, &[]);
+    it.run_for(5 * SECOND);
+    it.restore();
+    it.heal();
+    it.run_for(5 * SECOND);
+    let replaced = it.hosts[it.active()[0]].timeline.cluster;
+
+    it.restore_in_place();
+    let host = &it.hosts[it.active()[0]];
+    let timeline = host.sim.with_cluster(&it.world, |cluster| cluster.consensus().identity().timeline());
+    assert!(timeline.expect("it runs").lineage.predecessors.contains(&replaced));
+}
+
+#[test]
 fn two_histories_without_a_leader_are_reported_until_a_voter_decides() {
     let mut it = cluster(3, 0, &[]);
     abandon_last_node(&mut it, 0);
