@@ -238,7 +238,11 @@ fn find_fault(
     let acknowledged =
         || history.writes().iter().filter(|write| restored.contains(&write.id) && !write.overlaps_fork);
     if let Some(last) = acknowledged().max_by_key(|write| write.journal.len()) {
-        if let Some(other) = acknowledged().find(|write| !last.journal.starts_with(&write.journal)) {
+        // A recovery may commit a write that the old timeline has acknowledged at another position, after a failover.
+        let is_repeated = |write: &Write| write.timeline != last.timeline && last.journal.contains(&write.id);
+        if let Some(other) =
+            acknowledged().find(|write| !last.journal.starts_with(&write.journal) && !is_repeated(write))
+        {
             return Some(format!("joins the histories of {other} and {last}"));
         }
         if let Some(id) = last.journal.iter().find(|id| !restored.contains(id)) {

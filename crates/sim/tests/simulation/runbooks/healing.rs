@@ -98,7 +98,8 @@ impl Operator {
             let newest =
                 leaders.max_by_key(|(n, view)| (self.history.start_of(self.hosts[*n].timeline), view.term));
             let Some((leader, view)) = newest.filter(|(n, _)| self.has_written(*n, began)) else { continue };
-            if self.are_others_quiet(leader, &view, began)
+            if !self.has_damaged_successor(leader)
+                && self.are_others_quiet(leader, &view, began)
                 && !self.remove_lost_member(leader, &view)
                 && self.serves(leader, &view, began)
             {
@@ -106,6 +107,13 @@ impl Operator {
             }
         }
         None
+    }
+
+    /// Whether the only voter of a later timeline refuses to start. It can fence no node, and the operator must not give its writes up.
+    fn has_damaged_successor(&self, leader: usize) -> bool {
+        let start = |n: usize| self.history.start_of(self.hosts[n].timeline);
+        let damaged = self.hosts_where(|host| host.is_damaged && !host.is_retired && host.voters == 1);
+        damaged.into_iter().any(|n| !self.is_running(n) && start(n) > start(leader))
     }
 
     fn has_written(&self, n: usize, since: Duration) -> bool {
