@@ -177,6 +177,10 @@ impl Monitor {
 
     /// A single region needs no lease, but it may be a copy from before the second one has joined (R5). Returns whether it may serve.
     fn check_single_region(&mut self, view: &RaftView) -> bool {
+        // This check would stop the deposed region too, and hide the bug.
+        if is_injected(Bug::RemovalIgnoresTimeline) {
+            return true;
+        }
         let (now, inner) = (Instant::now(), self.cluster.inner.clone());
         let identity = self.cluster.consensus().identity();
         if now >= self.next_renewal {
