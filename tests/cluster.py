@@ -13,6 +13,7 @@ Only processes that the cluster started itself get signals, by their ids.
 import collections
 import os
 import random
+import resource
 import signal
 import socket
 import subprocess
@@ -24,6 +25,9 @@ from resp_client import Connection, ErrorReply, as_map
 REPOSITORY = Path(__file__).resolve().parent.parent
 # Where tests/install-tools puts programs, and where those of root are.
 os.environ["PATH"] = f"{REPOSITORY}/.tools/bin:{os.environ['PATH']}:/usr/sbin:/sbin"
+# Some tests hold about 1,000 sockets, and the usual soft limit is 1,024 open files.
+OPEN_FILES_SOFT, OPEN_FILES_HARD = resource.getrlimit(resource.RLIMIT_NOFILE)
+resource.setrlimit(resource.RLIMIT_NOFILE, (max(OPEN_FILES_SOFT, min(8192, OPEN_FILES_HARD)), OPEN_FILES_HARD))
 BUS_OFFSET = 10_000
 HTTP_OFFSET = 3_000
 # A node that is slow on a busy machine is not a failure; one that takes this long is.

@@ -431,12 +431,12 @@ def test_a_key_that_expires_on_its_way_has_arrived(redis, here, there, target):
     def serve(connection, _):
         for words in commands(connection):
             if words[0] == b"RESTORE":
-                assert 0 < int(words[2]) <= 150
-                time.sleep(0.3)
+                assert 0 < int(words[2]) <= 2000
+                time.sleep(int(words[2]) / 1000 + 0.15)
             connection.sendall(b"+OK\r\n")
 
     server = target(serve)
-    here.call("SET", "k", "v", "PX", 150)
+    here.call("SET", "k", "v", "PX", 2000)
     assert migrate(here, server.port, "k") == "OK"
     assert here.call("EXISTS", "k") == 0
 

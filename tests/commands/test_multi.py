@@ -82,6 +82,7 @@ def test_who_waits_is_served_after_the_whole_transaction(cluster):
     cluster.assert_digests_equal()
 
 
+@pytest.mark.slow_elections
 def test_whatever_touches_a_watched_key_anywhere_aborts(cluster):
     one, two, three = cluster.nodes
     expired = "return redis.call('SET', KEYS[1], 'new', 'PX', 1)"
@@ -93,7 +94,7 @@ def test_whatever_touches_a_watched_key_anywhere_aborts(cluster):
         "flushed": (("SET", "w", 1), lambda: two.call("FLUSHALL")),
         "flushed and made anew": (("SET", "w", 1), lambda: (two.call("FLUSHDB"), two.call("SET", "w", 1))),
         "in a transaction": (("SET", "w", 1), lambda: two.connect().pipeline([("MULTI",), ("APPEND", "w", "x"), ("EXEC",)])),
-        "expired": (("SET", "w", 1, "PX", 300), lambda: eventually(lambda: two.call("EXISTS", "w") == 0, "it expires")),
+        "expired": (("SET", "w", 1, "PX", 2000), lambda: eventually(lambda: two.call("EXISTS", "w") == 0, "it expires")),
         "made and expired": (("DEL", "w"), lambda: (two.call("EVAL", expired, 1, "w"), eventually(lambda: three.call("EXISTS", "w") == 0, "it expires"))),
         "replaced by another type": (("SET", "w", 1), lambda: (two.call("DEL", "w"), two.call("SADD", "w", 1))),
         "renamed to": (("SET", "w", 1), lambda: (two.call("SET", "v", 1), two.call("RENAME", "v", "w"))),
@@ -296,6 +297,7 @@ def test_optimistic_counters_across_failovers(cluster, figures, long):
         leader.restart()
     cluster.wait_caught_up()
     time.sleep(0.5)
+    eventually(lambda: any(c.failure for c in counters) or sum(c.done for c in counters) > 100, "enough transactions commit")
     for counter in counters:
         counter.stopped = True
     for counter in counters:

@@ -230,8 +230,8 @@ def test_a_subscriber_that_does_not_read_is_closed_and_harms_nobody(cluster):
     with node.connect() as publisher:
         for n in range(count):
             publisher.call("PUBLISH", "flood", message)
-            if n % 20 == 0:
-                time.sleep(0.05)
+            if n % 5 == 0:
+                eventually(lambda: len(heard) > n, "the quick subscriber has read everything", interval=0.002)
     reader.join(30)
     assert len(heard) == count
     with pytest.raises((OSError, AssertionError)):

@@ -76,6 +76,7 @@ def drained(client):
     return client
 
 
+@pytest.mark.slow_elections
 def test_a_change_on_any_node_is_told_to_who_read_the_key(cluster):
     clients = [Resp3(node) for node in cluster.nodes]
     for client in clients:
@@ -117,6 +118,7 @@ def test_a_change_on_any_node_is_told_to_who_read_the_key(cluster):
     ],
     ids=lambda change: change[0],
 )
+@pytest.mark.slow_elections
 def test_every_way_to_change_a_key(cluster, change):
     client = Resp3(cluster.nodes[1])
     client.call("CLIENT", "TRACKING", "ON")
@@ -131,18 +133,20 @@ def test_every_way_to_change_a_key(cluster, change):
     assert client.push() == [b"invalidate", [b"k"]]
 
 
+@pytest.mark.slow_elections
 def test_expiry_and_flush_are_told(cluster):
     client = Resp3(cluster.nodes[1])
     client.call("CLIENT", "TRACKING", "ON")
-    cluster.nodes[0].call("SET", "soon", "v", "PX", 300)
-    client.call("GET", "soon")
     drained(client)
+    assert transaction(client, ("SET", "soon", "v", "PX", 300), ("GET", "soon"))[1] == b"v"
     assert client.push() == [b"invalidate", [b"soon"]]
+    assert cluster.nodes[1].call("EXISTS", "soon") == 0
     cluster.nodes[0].call("SET", "another", "v")
     cluster.nodes[0].call("FLUSHALL")
     assert client.push() == [b"invalidate", None]
 
 
+@pytest.mark.slow_elections
 def test_what_is_asked_for(cluster):
     node, other = cluster.nodes[:2]
     client = Resp3(node)
@@ -228,6 +232,7 @@ def test_what_is_asked_for(cluster):
         client.call("CLIENT", "CACHING", "YES")
 
 
+@pytest.mark.slow_elections
 def test_invalidations_go_to_another_connection(cluster):
     node, other = cluster.nodes[:2]
     listener = node.connect(timeout=30)
@@ -252,6 +257,7 @@ def test_invalidations_go_to_another_connection(cluster):
     eventually(lambda: b"broken_redirect" in reader.call("CLIENT", "TRACKINGINFO")[1], "the client is told that nobody listens")
 
 
+@pytest.mark.slow_elections
 def test_client_list_shows_who_tracks(cluster):
     node = cluster.nodes[0]
     with node.connect() as listener, node.connect() as reader:
@@ -272,6 +278,7 @@ def test_client_list_shows_who_tracks(cluster):
         assert shown() == ("tB", id)
 
 
+@pytest.mark.slow_elections
 def test_the_table_has_a_limit(cluster):
     node = cluster.nodes[0]
     node.call("CONFIG", "SET", "tracking-table-max-keys", 10)
@@ -336,6 +343,7 @@ def test_a_copy_is_never_older_than_what_was_told(cluster):
     finally:
         stop.set()
         writer.join()
+    cluster.wait_caught_up()
     time.sleep(1)
     for client, cache in clients:
         client.call("PING")
@@ -362,6 +370,7 @@ def follow(client, cache):
     ],
     ids=["pipeline", "transaction", "script"],
 )
+@pytest.mark.slow_elections
 def test_noloop_spares_a_client_its_own_changes_only(cluster, steps):
     client = Resp3(cluster.nodes[1])
     client.call("CLIENT", "TRACKING", "ON", "NOLOOP")
@@ -387,6 +396,7 @@ LIBRARY = f"#!lua name=cached\nredis.register_function('second', function(KEYS) 
     [("EVAL", GET_SECOND), ("FCALL", "second"), ("EVAL_RO", "return redis.call('GET', KEYS[2])")],
     ids=lambda script: script[0],
 )
+@pytest.mark.slow_elections
 def test_a_script_registers_what_it_reads_and_nothing_else(cluster, script, transacted):
     writer = cluster.nodes[0]
     writer.call("FUNCTION", "LOAD", "REPLACE", LIBRARY)
@@ -421,6 +431,7 @@ def transaction(client, *steps):
     return client.call("EXEC")
 
 
+@pytest.mark.slow_elections
 def test_what_was_read_behind_a_change_is_not_told_of_it(cluster):
     client = Resp3(cluster.nodes[1])
     client.call("CLIENT", "TRACKING", "ON")
@@ -435,6 +446,7 @@ def test_what_was_read_behind_a_change_is_not_told_of_it(cluster):
     assert client.push() == [b"invalidate", [b"k"]]
 
 
+@pytest.mark.slow_elections
 def test_tracking_that_begins_or_is_asked_for_within_a_transaction(cluster):
     writer = cluster.nodes[0]
     # What is read in a transaction that turns tracking on must be dropped: changes of the same entry were not told.
@@ -462,6 +474,7 @@ def test_tracking_that_begins_or_is_asked_for_within_a_transaction(cluster):
     assert client.silent() == []
 
 
+@pytest.mark.slow_elections
 def test_a_read_that_may_wait_is_tracked(cluster):
     client = Resp3(cluster.nodes[1])
     cluster.nodes[0].call("XADD", "st", "1-1", "f", "v")
@@ -472,6 +485,7 @@ def test_a_read_that_may_wait_is_tracked(cluster):
     assert client.push() == [b"invalidate", [b"st"]]
 
 
+@pytest.mark.slow_elections
 def test_reset_ends_tracking(cluster):
     client = Resp3(cluster.nodes[1])
     client.call("CLIENT", "TRACKING", "ON", "BCAST")

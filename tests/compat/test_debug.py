@@ -73,7 +73,7 @@ def test_a_node_writes_a_snapshot_when_it_is_asked_to(debugged):
 
 def test_time_goes_on_while_nobody_writes(debugged):
     node = debugged.leader()
-    node.call("SET", "brief", 1, "PX", 5000)
+    node.call("SET", "brief", 1, "PX", 600_000)
     first, at = node.call("PTTL", "brief").value, node.call("TIME").value
     time.sleep(0.5)
     assert first - node.call("PTTL", "brief").value >= 450

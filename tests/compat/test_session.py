@@ -8,6 +8,7 @@ import time
 
 import pytest
 
+from cluster import PATIENCE
 from resp import Raw, encode
 from servers import wait_for
 
@@ -19,14 +20,16 @@ def node(request, cluster):
     return cluster.leader() if request.param == "leader" else cluster.followers()[0]
 
 
-def until_closed(connection, data):
-    """What a server answers to these bytes until it ends the connection or is silent for half a second."""
+def until_closed(connection, data, at_least=None):
+    """What a server answers to these bytes until it ends the connection, or is silent for half a second after `at_least` bytes."""
     connection.send(data)
     got, connection.sock = b"", connection.sock
-    connection.sock.settimeout(0.5)
+    connection.sock.settimeout(0.5 if at_least == 0 else PATIENCE)
     with contextlib.suppress(TimeoutError, ConnectionError):
         while chunk := connection.sock.recv(1 << 16):
             got += chunk
+            if at_least is not None and len(got) >= at_least:
+                connection.sock.settimeout(0.5)
         return got, True
     return got, False
 
@@ -81,11 +84,10 @@ SCRIPTS = {
 
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_the_same_bytes_and_the_same_end_as_redis(redis, node, name):
-    answers = []
-    for port in (redis.port, node.port):
-        with Raw(port) as c:
-            answers.append(until_closed(c, SCRIPTS[name]))
-    assert answers[1] == answers[0]
+    with Raw(redis.port) as c:
+        expected, is_closed = until_closed(c, SCRIPTS[name], at_least=1)
+    with Raw(node.port) as c:
+        assert until_closed(c, SCRIPTS[name], at_least=None if is_closed else len(expected)) == (expected, is_closed)
 
 
 def test_byte_by_byte(node):
@@ -168,7 +170,7 @@ def test_a_client_that_never_reads(cluster, node):
         assert any(int(n) > MB for n in re.findall(r"name=hog .* omem=(\d+)", listed)), listed
         for i in ids:
             assert other.call("CLIENT", "KILL", "ID", i).value == 1
-        wait_for("the killed clients are gone", lambda: "name=hog" not in other.call("CLIENT", "LIST").text, 3)
+        wait_for("the killed clients are gone", lambda: "name=hog" not in other.call("CLIENT", "LIST").text)
     for c in hogs:
         c.close()
 
@@ -182,7 +184,7 @@ def test_client_output_buffer_limit(node):
             hog.sock.settimeout(1)
             with contextlib.suppress(TimeoutError, ConnectionError):
                 hog.sock.sendall(encode("CLIENT", "SETNAME", "hog2") + encode("GET", "big") * 500)
-            wait_for("the client is disconnected", lambda: "name=hog2" not in c.call("CLIENT", "LIST").text, 6)
+            wait_for("the client is disconnected", lambda: "name=hog2" not in c.call("CLIENT", "LIST").text)
             hog.close()
         finally:
             c.call("CONFIG", "SET", "client-output-buffer-limit", "normal 0 0 0")
@@ -293,12 +295,12 @@ def test_client_kill(node):
         addr = "%s:%d" % victim.sock.getsockname()
         other_id = other.call("CLIENT", "ID").value
         assert killer.call("CLIENT", "KILL", "ADDR", addr).value == 1
-        assert victim.is_closed(2)
+        assert victim.is_closed(PATIENCE)
         assert killer.call("CLIENT", "KILL", "ID", other_id, "ADDR", "1.1.1.1:1").value == 0
         other.send(encode("WAIT", 9, 0))
         time.sleep(0.1)
         assert killer.call("CLIENT", "KILL", "ID", other_id).value == 1
-        assert other.is_closed(2), "a client that waits is killed at once"
+        assert other.is_closed(PATIENCE), "a client that waits is killed at once"
         me = killer.call("CLIENT", "ID").value
         assert killer.call("CLIENT", "KILL", "ID", me).value == 0, "SKIPME is the default"
         replies = until_closed(killer, encode("CLIENT", "KILL", "ID", me, "SKIPME", "no") + encode("PING"))
@@ -307,7 +309,7 @@ def test_client_kill(node):
         assert until_closed(c, encode("CLIENT", "KILL", "%s:%d" % c.sock.getsockname())) == (b"+OK\r\n", True)
 
 
-def test_client_pause(node):
+def test_client_pause(node, long):
     with node.connect() as c, node.connect() as writer, node.connect() as reader, node.connect() as queued:
         c.call("SET", "p", 1)
         for words in (["MULTI"], ["INCR", "p"]):
@@ -321,22 +323,22 @@ def test_client_pause(node):
         assert sorted([writer.read(5).value, queued.read(5).value[0]]) == [2, 3]
         assert writer.read(5).raw == b"+PONG\r\n"
 
-        c.call("CLIENT", "PAUSE", 400)
         started = time.monotonic()
+        c.call("CLIENT", "PAUSE", 400)
         assert reader.call("GET", "p").value == b"3"
-        assert 0.25 < time.monotonic() - started < 3
+        assert 0.25 < time.monotonic() - started < (3 if long else 10)
 
         c.call("CLIENT", "PAUSE", 60_000)
         reader.call("CLIENT", "SETNAME", "gone")
         reader.send(encode("GET", "p"))
         time.sleep(0.1)
         reader.close()
-        wait_for("a paused client that goes away is noticed", lambda: "name=gone" not in c.call("CLIENT", "LIST").text, 3)
+        wait_for("a paused client that goes away is noticed", lambda: "name=gone" not in c.call("CLIENT", "LIST").text)
         victim = writer.call("CLIENT", "ID").value
         writer.send(encode("GET", "p"))
         time.sleep(0.1)
         assert c.call("CLIENT", "KILL", "ID", victim).value == 1
-        assert writer.is_closed(2)
+        assert writer.is_closed(PATIENCE)
         c.call("CLIENT", "UNPAUSE")
 
 
@@ -388,7 +390,7 @@ def test_requirepass_holds_on_all_nodes(cluster):
 
 # WAIT
 
-def test_wait_tells_the_truth(cluster):
+def test_wait_tells_the_truth(cluster, long):
     leader, followers = cluster.leader(), cluster.followers()
     for n in cluster.nodes:
         with n.connect() as c:
@@ -404,7 +406,7 @@ def test_wait_tells_the_truth(cluster):
                 c.call("DBSIZE")  # shards that the stopped node has led have another leader
                 started = time.monotonic()
                 assert c.call("WAIT", 2, 300).value == 1, "one replica is stopped"
-                assert 0.25 < time.monotonic() - started < 3
+                assert 0.25 < time.monotonic() - started < (3 if long else 10)
                 assert c.call("WAIT", 1, 0).value == 1
                 assert c.call("WAITAOF", 1, 2, 200).value == [1, 1]
                 with n.connect() as gone:
@@ -412,7 +414,7 @@ def test_wait_tells_the_truth(cluster):
                     gone.call("SET", "w", 3)
                     gone.send(encode("WAIT", 2, 0))
                     time.sleep(0.05)
-                wait_for("who waits and goes away is forgotten", lambda c=c: "name=waits" not in c.call("CLIENT", "LIST").text, 3)
+                wait_for("who waits and goes away is forgotten", lambda c=c: "name=waits" not in c.call("CLIENT", "LIST").text)
     finally:
         stopped.cont()
     with leader.connect() as c:

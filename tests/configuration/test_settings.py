@@ -190,6 +190,7 @@ def test_ids_of_clients_are_unique_and_fit_a_double(make_cluster):
     assert len(set(ids)) == 7 and all(0 < id < 1 << 53 for id in ids), ids
 
 
+@pytest.mark.slow_elections
 def test_metrics_in_text(cluster):
     leader = cluster.leader()
     leader.call("SET", "k", "v")

@@ -172,7 +172,7 @@ def test_one_of_many_asks_the_origin(cluster):
 
     def read(at):
         with cluster.nodes[at % 3].connect() as client:
-            value, token, _ = client.call("GETLEASE", "page", 5000, "BLOCK", 20_000)
+            value, token, _ = client.call("GETLEASE", "page", 60_000, "BLOCK", 20_000)
             if value is None:
                 asked.append(at)
                 time.sleep(0.3)

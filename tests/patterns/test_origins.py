@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
-from cluster import binary, eventually, free_ports
+from cluster import PATIENCE, binary, eventually, free_ports
 from resp_client import ErrorReply
 
 
@@ -23,6 +23,8 @@ class Source(ThreadingHTTPServer):
         self.status, self.delay = None, 0
         self.headers, self.codings = {}, set()
         self.lock = threading.Lock()
+        self.may_answer = threading.Event()
+        self.may_answer.set()
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def close(self):
@@ -33,10 +35,11 @@ class Source(ThreadingHTTPServer):
 class Handler(BaseHTTPRequestHandler):
     def do_GET(self):
         source = self.server
+        value = source.values.get(self.path)
         source.asked.append(self.path)
         source.codings.add(self.headers["Accept-Encoding"])
-        value = source.values.get(self.path)
         time.sleep(source.delay)
+        source.may_answer.wait(PATIENCE)
         self.answer(source.status or (404 if value is None else 200), value or b"")
 
     def do_PUT(self):
@@ -48,6 +51,7 @@ class Handler(BaseHTTPRequestHandler):
     def write(self, value):
         source, token = self.server, int(self.headers["Quorate-Token"])
         time.sleep(source.delay)
+        source.may_answer.wait(PATIENCE)
         with source.lock:
             source.told.append((self.path, value))
             status = source.status or (409 if token < source.tokens.get(self.path, 0) else 204)
@@ -87,6 +91,7 @@ def errors(call):
     return str(caught.value)
 
 
+@pytest.mark.slow_elections
 def test_one_asks_for_all(make_cluster, source):
     cluster = make_cluster([origin(source)]).start(3)
     source.values["/u/7"] = b"Ann"
@@ -118,11 +123,13 @@ def test_an_old_answer_is_not_kept(make_cluster, source):
     node = make_cluster([origin(source)]).start(1).nodes[0]
     source.values["/u/7"] = b"old"
     source.delay = 0.7
+    source.may_answer.clear()
     with ThreadPoolExecutor(1) as pool:
         asked = pool.submit(node.call, "GET", "user:7")
         eventually(lambda: source.asked, "the source is asked")
         source.values["/u/7"] = b"new"
         assert node.call("DEL", "user:7") == 0
+        source.may_answer.set()
         assert node.call("GET", "user:7") == b"new"
         # It was on its way when the key was deleted.
         assert asked.result() == b"old"
@@ -171,6 +178,7 @@ def test_what_is_not_there_and_who_does_not_answer(make_cluster, source):
         assert client.call("GET", "user:7") == b"Ann"
 
 
+@pytest.mark.slow_elections
 def test_sources_hear_of_writes(make_cluster, source):
     cluster = make_cluster([origin(source, "write=behind")]).start(3)
     node = cluster.others(cluster.leader())[0]
@@ -184,7 +192,7 @@ def test_sources_hear_of_writes(make_cluster, source):
     node.call("SET", "user:3", "short", "PX", 1)
     node.call("HSET", "user:4", "f", "v")
     eventually(lambda: source.values.get("/u/3") == b"short", "the source hears of it")
-    eventually(lambda: (source.values["/u/1"], source.values["/u/2"]) == (None, b"ab"), "the source hears of all")
+    eventually(lambda: (source.values["/u/1"], source.values.get("/u/2")) == (None, b"ab"), "the source hears of all")
     # Neither what it said itself, nor that time is over, nor what is no string.
     assert {path for path, _ in source.told} == {"/u/1", "/u/2", "/u/3"}
 
@@ -286,6 +294,7 @@ def test_nobody_reads_what_is_older_than_a_write(make_cluster, source, long, wri
         assert [writer.result() for writer in running] == [None] * 4
 
 
+@pytest.mark.slow_elections
 def test_a_write_waits_for_its_source(make_cluster, source):
     cluster = make_cluster([origin(source, "write=through")]).start(3)
     for node in cluster.nodes:
@@ -301,10 +310,10 @@ def test_a_write_waits_for_its_source(make_cluster, source):
 
     session = node.call("ONCE")
     assert node.call("ONCE", session, 1, "SET", "user:4", "once") == "OK" and source.values["/u/4"] == b"once"
-    source.delay, begun = 1, time.monotonic()
+    source.may_answer.clear()
     assert node.call("EVAL", "return redis.call('SET', KEYS[1], 'x')", 1, "user:4") == "OK"
-    assert time.monotonic() - begun < 1, "scripts do not wait"
-    source.delay = 0
+    assert source.values["/u/4"] == b"once", "scripts do not wait"
+    source.may_answer.set()
 
     source.status = 403
     refused = errors(lambda: node.call("SET", "user:2", "wrong"))

@@ -155,7 +155,7 @@ async def test_a_worker_renews_its_claim_and_notices_its_loss(run, package, db):
             await until(lambda: job.is_lost)
         ended.set()
 
-    async with run.working(queue, handle, visibility_timeout=0.09):
+    async with run.working(queue, handle, visibility_timeout=2):
         await ended.wait()
     assert run.node.call("EXISTS", "written") == 0
 

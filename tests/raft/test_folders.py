@@ -26,6 +26,7 @@ def fails(node, *args, environment=()):
     return node.log()[before:]
 
 
+@pytest.mark.slow_elections
 def test_copies_of_all_folders_disturb_nobody(cluster):
     terms = cluster.terms()
     copies = []

@@ -2,12 +2,16 @@
 
 import time
 
+from cluster import eventually
 from load import Load
+
+# A follower campaigns after 1.5 to 1.6 s: longer than a stall of a busy machine, and about half of the command's duration.
+TIMING = ["heartbeat-interval=100", "election-timeout-min=700", "election-timeout-max=800", "write-timeout=30000"]
 
 
 def test_a_command_that_takes_seconds_causes_no_election(make_cluster, figures, long):
     seconds = 10 if long else 3
-    cluster = make_cluster(["enable-debug-command=yes"]).start(3)
+    cluster = make_cluster(["enable-debug-command=yes", *([] if long else TIMING)]).start(3)
     leader, terms = cluster.leader(), cluster.terms()
     with Load(cluster.nodes, clients=9) as load:
         time.sleep(0.5)
@@ -20,8 +24,7 @@ def test_a_command_that_takes_seconds_causes_no_election(make_cluster, figures, 
         assert cluster.terms() == terms, "there was an election"
         cluster.wait_caught_up()
         since = time.monotonic()
-        time.sleep(0.5)
-        assert load.flowing(cluster.nodes, since), "everybody is served again"
+        eventually(lambda: load.flowing(cluster.nodes, since), "everybody is served again")
         errors = load.errors()
         load.stop()
     if seconds < 5:

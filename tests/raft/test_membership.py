@@ -13,7 +13,9 @@ def test_one_node_alone_is_durable(make_cluster):
     node = cluster.nodes[0]
     with Load([node], clients=5, gap=0.0) as load:
         for _ in range(3):
+            since = time.monotonic()
             time.sleep(0.4)
+            eventually(lambda: load.flowing([node], since), "all clients write")
             node.kill()
             node.restart()
         node.kill()
@@ -23,6 +25,7 @@ def test_one_node_alone_is_durable(make_cluster):
     load.assert_kept(node)
 
 
+@pytest.mark.slow_elections
 def test_the_third_node_makes_three_voters_and_the_fourth_takes_the_place_of_one_that_goes(make_cluster):
     cluster = make_cluster().start(1)
     first = cluster.nodes[0]
@@ -96,6 +99,7 @@ def test_failover_on_request_is_without_errors(cluster, figures):
     cluster.assert_digests_equal()
 
 
+@pytest.mark.slow_elections
 def test_failover_to_a_node_that_cannot_lead_is_refused(cluster):
     leader = cluster.leader()
     with pytest.raises(ErrorReply):
@@ -112,7 +116,8 @@ def test_sigterm_of_the_leader_hands_over(cluster, figures, long):
             time.sleep(0.7)
             since = time.monotonic()
             leader.terminate()
-            eventually(lambda: load.flowing(survivors, time.monotonic() - 0.2), "all clients write")
+            ended = time.monotonic()
+            eventually(lambda: load.flowing(survivors, ended), "all clients write")
             time.sleep(0.5)
             assert not load.errors(survivors, since)
             pauses.append(load.pause(survivors, since, time.monotonic()))

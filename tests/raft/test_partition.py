@@ -93,6 +93,7 @@ def test_cut_of_the_leader(cluster, isolated, figures, long):
 
 
 @pytest.mark.shared_log  # With separate logs, every node leads one.
+@pytest.mark.slow_elections
 def test_a_follower_that_was_cut_off_comes_back_without_an_election(cluster, isolated):
     leader, terms = cluster.leader(), cluster.terms()
     cut = cluster.others(leader)[0]

@@ -27,6 +27,12 @@ class Threads:
         self.threads.append(thread)
         thread.start()
 
+    def stop_when(self, condition, what):
+        try:
+            eventually(lambda: self.failures or condition(), what)
+        finally:
+            self.stop()
+
     def stop(self):
         self.ending.set()
         for thread in self.threads:
@@ -85,10 +91,8 @@ def test_reads_of_followers_are_linearizable_also_across_a_failover(cluster, fig
     leader.restart()
     threads.run(read_register, leader, register, threads.ending, "register", counts)
     time.sleep(1)
-    threads.stop()
+    threads.stop_when(lambda: register.floor > 100 and all(counts.get(node.number, 0) > 20 for node in cluster.nodes), "enough writes and reads")
     figures(reads=counts, writes=register.floor)
-    assert all(counts.get(node.number, 0) > 20 for node in cluster.nodes), counts
-    assert register.floor > 100
 
 
 def read_session(node, ending, keys, counts, number):
@@ -122,9 +126,8 @@ def test_readonly_connections_never_go_back_and_see_their_own_writes(cluster, fi
     time.sleep(1.5)
     leader.kill()
     time.sleep(2)
-    threads.stop()
+    threads.stop_when(lambda: all(counts.get(number, 0) > 20 for number in range(6)), "enough reads on every connection")
     figures(reads=sum(counts.values()))
-    assert all(counts.get(number, 0) > 20 for number in range(6)), counts
 
 
 def test_readonly_reads_are_answered_without_a_majority_and_others_are_not(cluster):
@@ -188,8 +191,8 @@ def test_a_key_seen_expired_never_comes_back(cluster, figures, long):
         time.sleep(1.2)
         leader.kill()
         time.sleep(1.8)
-        threads.stop()
-        assert len(gone) == len(lifetimes), f"{len(lifetimes) - len(gone)} keys have not expired"
+        assert survivors[0].call("EXISTS", *lifetimes) == 0, "keys have not expired"
+        threads.stop_when(lambda: len(gone) == len(lifetimes), "all keys are seen expired")
         seen_expired += len(gone)
         assert survivors[0].call("EXISTS", *kept) == len(kept)
         leader.restart()

@@ -84,6 +84,7 @@ def test_a_damaged_entry_is_copied_from_another_node(cluster):
 
 
 @pytest.mark.parametrize("loss", ["sector", "segment"])
+@pytest.mark.slow_elections
 def test_a_log_that_cannot_be_patched_is_cut_and_sent_again(small, loss):
     node, term = small.others(small.leader())[0], small.terms()
     node.kill()
@@ -101,6 +102,7 @@ def test_a_log_that_cannot_be_patched_is_cut_and_sent_again(small, loss):
     assert small.terms() == term
     eventually(lambda: "this node votes again" in node.log(), "it has caught up")
     small.leader().kill()
+    small.leader()
     assert node.call("SET", "after", "failover") == "OK"
 
 

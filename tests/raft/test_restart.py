@@ -3,7 +3,7 @@
 import time
 
 import pytest
-from cluster import eventually
+from cluster import PATIENCE, eventually
 from resp_client import ErrorReply
 
 
@@ -81,7 +81,7 @@ def test_a_restarted_node_never_answers_readonly_reads_from_before_its_restart(c
         node.kill()
         node.launch()
         seen = []
-        deadline = time.monotonic() + 3
+        deadline = time.monotonic() + PATIENCE
         while time.monotonic() < deadline and b"v" not in seen:
             try:
                 seen.append(readonly_get(node))

@@ -107,6 +107,7 @@ def test_who_has_no_secret_or_a_wrong_one_stops_and_says_what_to_do(founder):
     assert "another secret than" in ends(node)
 
 
+@pytest.mark.slow_elections
 def test_a_member_whose_secret_was_lost_gets_it_from_another(cluster):
     node = next(node for node in cluster.nodes if node is not cluster.leader())
     node.terminate()
@@ -122,7 +123,7 @@ def test_a_member_whose_secret_was_lost_gets_it_from_another(cluster):
     terms = cluster.terms()
     node.launch()
     eventually(lambda: "another cluster secret" in node.log(), "it says so")
-    time.sleep(1)
+    time.sleep(3)  # longer than it waits before it campaigns
     assert {id: term for id, term in cluster.terms().items() if id in terms and id != node.number} == terms
     node.kill()
     secret_of(node).unlink()
