@@ -1,4 +1,5 @@
-# There are three test targets: `make check` while editing, `make test` before a commit and in CI, `make test-all` before a release.
+# `make cluster` starts three nodes. The test targets are `make check` while editing, `make test` before a commit and in CI,
+# `make test-extended` before a feature is merged and nightly, and `make test-all` before a release.
 # They install their tools into the checkout: see tests/install-tools.
 
 PYTHON ?= python3
@@ -16,7 +17,13 @@ FILTER :=
 MARKS := not extended
 # Process tests mostly wait, so there can be more workers than cores. An idle node uses 5 % of a core.
 WORKERS ?= 4
-PYTEST := . .venv/bin/activate && pytest -q
+PYTEST = . .venv/bin/activate && QUORATE_BINARY=$${QUORATE_BINARY:-$(abspath target/debug/quorate)} \
+	pytest -q -n $(WORKERS) --dist loadgroup --no-loadscope-reorder
+NEXTEST := QUORATE_TEST_INJECTION=required cargo nextest run $(ALL) --tests --config 'target."cfg(unix)".runner = ["$(CURDIR)/tests/timed-test"]'
+PHASES = ./tests/prerequisites test && MAKE=$(MAKE) ./tests/phases
+
+# Options of `quorate dev` for `make cluster`, such as ARGS="--port 8001".
+ARGS :=
 
 # `make dist` writes to DIST. PARTS selects some of archive, deb, chart, wheel and npm.
 DIST := target/dist
@@ -24,8 +31,8 @@ PARTS :=
 
 SEEDS ?= 1000
 FIRST ?= 0
-# The LLVM tools must match the version that `rustc -vV` prints. Debian: apt install llvm-22.
-LLVM ?= /usr/lib/llvm-$(shell rustc -vV | sed -n 's/^LLVM version: \([0-9]*\).*/\1/p')/bin
+# The directory of the LLVM tools.
+LLVM ?= $(shell ./deploy/find-llvm)
 
 # Run time of each fuzz target.
 SECONDS ?= 10
@@ -41,40 +48,59 @@ RELEASES := 9da9938 e05e00e b60eeed a73f3298
 RELEASED := $(lastword $(RELEASES))
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
-.PHONY: demo build optimized dist tuning check test test-all programs test-programs lint style workflows clippy doc deny advisories quick unit e2e sharded release-e2e failover small transfer \
-	sharded-shared sharded-separate upgrade upgrades golden bench tools sim operator soak storms few-seeds operator-groups operator-seeds operator-bugs instructions fuzzers fuzz coverage
+.PHONY: demo cluster build optimized dist tuning check test test-extended test-all programs test-programs lint style workflows clippy doc deny advisories \
+	quick unit unit-extended e2e e2e-extended sharded sharded-shared sharded-separate release-e2e failover small transfer upgrade upgrades golden bench tools \
+	simulator sim operator soak storms few-seeds operator-groups operator-seeds operator-bugs instructions fuzzers fuzz coverage
 
 demo: ## start a cluster, kill its leader under load, and check that no write was lost
+	@./tests/prerequisites build
 	cargo build --profile demo --locked -p quorate
 	target/demo/quorate demo
 
-build: ## the release binary, for users and benchmarks
+cluster: ## three unoptimized nodes on ports 7001 to 7003, with their data in quorate-dev; Ctrl-C stops them
+	@./tests/prerequisites cluster
+	cargo build --profile demo --locked -p quorate
+	target/demo/quorate dev $(ARGS)
+
+build: ## target/release/quorate: the binary that `cargo install` builds
+	@./tests/prerequisites build
 	cargo build --release --locked -p quorate
 
-optimized: ## target/optimized/quorate: the release binary with profile-guided optimization, for packages (needs LLVM)
-	LLVM=$(LLVM) ./deploy/optimize
+optimized: ## target/optimized/quorate: the fastest binary, with line tables, for packages and the image
+	@./tests/prerequisites build
+	LLVM="$(LLVM)" ./deploy/optimize
 
-dist: $(if $(filter file,$(origin BINARY)),build) ## the release artifacts and their checksums; BINARY=FILE packages that binary and compiles nothing
+ifeq ($(origin BINARY),file)
+dist: optimized
+dist: BINARY := target/optimized/quorate
+endif
+dist: ## the release artifacts and their checksums; BINARY=FILE packages that binary and compiles nothing
 	./deploy/dist "$(BINARY)" "$(DIST)" $(PARTS)
 
-tuning: ## target/tuning/quorate: nearly as fast as the release binary, and compiled incrementally
-	cargo build --profile tuning --locked -p quorate
+tuning: ## target/tuning/release/quorate: the release build with line tables, compiled incrementally, for profiling
+	CARGO_INCREMENTAL=1 CARGO_PROFILE_RELEASE_CODEGEN_UNITS=256 CARGO_PROFILE_RELEASE_DEBUG=line-tables-only \
+		cargo build --release --locked -p quorate --target-dir target/tuning
 
-check: tools ## formatting, linters and the command tests
-	@MAKE=$(MAKE) ./tests/phases +style clippy quick
+check: ## formatting, linters and the command tests
+	@$(PHASES) tools +style clippy quick
 
-test: ## all tests of the promises; CI runs this
-	@./tests/install-tools --dry-run
-	@MAKE=$(MAKE) ./tests/phases +clippy tools style deny -- programs +test-programs +few-seeds e2e unit
+test: ## a check of every promise, feature and released format, within the budget of docs/internals/build.md; CI runs this
+	@$(PHASES) --budget tests/budgets/test.json +programs tools style deny wait +test-programs +clippy e2e unit
+
+test-extended: ## the tests marked `extended`: full sizes, most libraries, more seeds, and the runs with injected bugs
+	@$(PHASES) --budget tests/budgets/test-extended.json +programs tools wait test-programs +few-seeds e2e-extended unit-extended
 
 test-all: ## also rustdoc, the fuzzer, instruction counts, long simulations, four shards, the release build, failover times, and upgrades
-	@MAKE=$(MAKE) SEEDS=500 ./tests/phases test doc instructions sim operator-seeds operator-bugs fuzz sharded release-e2e failover upgrades
+	@export SEEDS=500; $(PHASES) test test-extended doc instructions sim operator-seeds fuzz sharded release-e2e failover upgrades
 
-programs: ## the binary and the examples, with assertions and injectable bugs
-	cargo build $(ALL) --bins --examples
+programs: ## what the process tests run, with assertions and injectable bugs
+	cargo build $(ALL) --bins --example serve
 
 test-programs:
-	cargo build $(ALL) --all-targets
+	cargo build $(ALL) --tests
+
+simulator:
+	cargo build $(ALL) --example simulate
 
 lint: style clippy doc deny ## formatting, linters, type checkers, rustdoc, links and licenses
 
@@ -118,11 +144,14 @@ doc:
 quick: tools
 	cargo nextest run $(ALL) --profile quick --test commands --test compatibility_doc $(FILTER)
 
-unit: tools ## all Rust tests, including the simulator's
-	QUORATE_TEST_INJECTION=required cargo nextest run $(ALL) $(FILTER)
+unit: tools ## the Rust tests, including the simulator's
+	$(NEXTEST) $(FILTER)
 
-sim: ## SEEDS=N simulation runs on all cores, starting at seed FIRST
-	cargo run --profile sim --locked -p quorate-sim --example simulate -- $(SEEDS) $(FIRST)
+unit-extended: tools ## the Rust tests marked `#[ignore = "extended"]`
+	$(NEXTEST) --run-ignored only $(FILTER)
+
+sim: simulator ## SEEDS=N simulation runs on all cores, starting at seed FIRST
+	target/debug/examples/simulate $(SEEDS) $(FIRST)
 
 operator: ## like sim, with an operator who runs random sequences of runbook procedures
 	QUORATE_SIM_OPERATOR=1 $(MAKE) sim
@@ -135,13 +164,13 @@ operator-seeds:
 	$(MAKE) operator-groups SEEDS=200 FIRST=0
 
 operator-bugs: tools ## the simulated operator finds injected bugs without a scenario
-	cargo nextest run $(ALL) --run-ignored all --success-output final the_operator_finds
+	$(NEXTEST) --run-ignored all --success-output final the_operator_finds
 
 soak: ## like sim, with a faster binary that takes longer to build; for thousands of seeds (needs LLVM)
 	LLVM=$(LLVM) ./tests/soak $(SEEDS) $(FIRST)
 
 # The simulator's own tests cover the first 12 seeds.
-few-seeds: programs
+few-seeds: simulator
 	target/debug/examples/simulate 20 12
 
 storms: instructions ## 100 simulation runs and the instruction counts
@@ -168,20 +197,22 @@ coverage: ## line coverage of log, replica and cluster by the Rust tests and 60 
 		$$(sed 's/^/-object /' $(COVERAGE)/programs) | ./tests/coverage.py $(MISSED) 85 log replica cluster
 
 e2e: programs tools ## process tests with real clients; select some with TESTS=tests/security
-	export QUORATE_BINARY=$${QUORATE_BINARY:-$(abspath target/debug/quorate)}; \
-		$(PYTEST) -n $(WORKERS) --dist loadgroup --no-loadscope-reorder --durations=25 -m "$(MARKS)" $(TESTS)
+	$(PYTEST) -m "$(MARKS)" $(TESTS)
+
+e2e-extended: programs tools ## the process tests marked `extended`
+	$(PYTEST) -m extended $(TESTS)
 
 sharded: ## e2e with four shards in every cluster, in both layouts
-	@MAKE=$(MAKE) ./tests/phases sharded-shared sharded-separate
+	@$(PHASES) sharded-shared sharded-separate
 
 sharded-shared: ## the shards share one log, which is the default
-	QUORATE_SHARDS=4 QUORATE_SHARD_LOGS=shared $(MAKE) e2e
+	QUORATE_SHARDS=4 QUORATE_SHARD_LOGS=shared $(MAKE) e2e MARKS=
 
 sharded-separate: ## each shard has its own log
-	QUORATE_SHARDS=4 QUORATE_SHARD_LOGS=separate $(MAKE) e2e
+	QUORATE_SHARDS=4 QUORATE_SHARD_LOGS=separate $(MAKE) e2e MARKS=
 
-release-e2e: build ## e2e with the release binary, including the tests marked `extended`
-	QUORATE_BINARY=$(abspath $(BINARY)) $(MAKE) e2e MARKS=
+release-e2e: optimized ## e2e with the binary of the packages, including the tests marked `extended`
+	QUORATE_BINARY=$(abspath target/optimized/quorate) $(MAKE) e2e MARKS=
 
 failover: build tools ## writes pause for less than 1 s after each of 20 kills, stops and partitions of the leader; needs an idle machine
 	QUORATE_BINARY=$(abspath $(BINARY)) .venv/bin/pytest -q --long tests/raft/test_failover.py tests/raft/test_partition.py::test_cut_of_the_leader

@@ -41,8 +41,8 @@ def build_load() -> str:
     """Returns the path of the generator, which is built at most once."""
     if ready := os.environ.get("QUORATE_BENCH_LOAD"):
         return ready
-    subprocess.run(["cargo", "build", "--quiet", "--locked", "--profile", "sim", "-p", "quorate-resp", "--example", "load"], check=True, cwd=ROOT)
-    return str(ROOT / "target/sim/examples/load")
+    subprocess.run(["cargo", "build", "--quiet", "--locked", "--release", "-p", "quorate-resp", "--example", "load"], check=True, cwd=ROOT)
+    return str(ROOT / "target/release/examples/load")
 
 
 @dataclass(frozen=True)

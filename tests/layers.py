@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Checks that the modules of the larger crates import only downwards. Cargo checks the same between crates."""
+"""Checks that the modules of the larger crates import only downwards. Also checks that the tools do not depend on the commands."""
 
 import re
 import sys
+import tomllib
 from pathlib import Path
 
 CRATES = Path(__file__).resolve().parent.parent / "crates"
@@ -13,7 +14,7 @@ LAYERS = {
     "cluster": ["config failure_detector placement", "health hot_keys membership monitoring redundancy regions shards timelines upgrade", "disk_space start"],
     "keyspace": ["state", "command", "entry", "psync restore", "lost_writes regions"],
     "replica": [
-        "advice calendar client disk_space durable histogram integrity runtime trace",
+        "advice client disk_space durable histogram integrity runtime trace",
         "types",
         "clock codec timing",
         "changesets conflict_archive snapshot",
@@ -31,6 +32,16 @@ LAYERS = {
     "server": ["process", "startup", "node subcommands", "cli"],
     "session": ["acl", "connection node origins psync pubsub regions search settings stats", "commands dispatch", "offload", "session", "serve"],
 }
+# A change of a command must not compile the tools again.
+TOOLS = ("client", "torture")
+COMMANDS = {"data", "keyspace", "script", "search", "session"}
+
+
+def dependencies(crate: str) -> set[str]:
+    """The crates of the workspace that a crate depends on, directly or not."""
+    names = tomllib.loads((CRATES / crate / "Cargo.toml").read_text()).get("dependencies", {})
+    direct = {name.removeprefix("quorate-") for name in names if name.startswith("quorate-")}
+    return direct.union(*map(dependencies, direct))
 
 
 def imports(path: Path) -> set[str]:
@@ -60,6 +71,7 @@ def violations(crate: str) -> list[str]:
 def main() -> None:
     """Exits with 1 if an import points upwards."""
     found = [text for crate in LAYERS for text in violations(crate)]
+    found += [f"`{tool}` depends on `{crate}`" for tool in TOOLS for crate in sorted(dependencies(tool) & COMMANDS)]
     print("\n".join(found) or f"the imports of {len(LAYERS)} crates point downwards")
     sys.exit(bool(found))
 

@@ -1,9 +1,15 @@
 name: ci
-on: [push, pull_request]
+on:
+  push:
+  pull_request:
+  # These two also run the extended tests.
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     env:
       # A missing tool fails the run instead of skipping a check.
       REQUIRE_TOOLS: 1
@@ -26,4 +32,8 @@ jobs:
       - uses: taiki-e/install-action@v2
         with:
           tool: cargo-nextest
+      # Keeps the compiled dependencies.
+      - uses: Swatinem/rust-cache@v2
       - run: .ci/run
+      - if: ${{ !cancelled() && (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') }}
+        run: .ci/run test-extended

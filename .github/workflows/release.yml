@@ -38,6 +38,7 @@ jobs:
     timeout-minutes: 120
     steps:
       - run: apt-get update && apt-get install --yes --no-install-recommends dpkg-dev python3-venv
+      - run: rustup component add llvm-tools
       - uses: actions/checkout@v4
       # The checkout belongs to another user than the container's. The binary and the archives take the commit and its time from Git.
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -60,6 +61,9 @@ jobs:
         with:
           # The upgrade test reads the package files of the last release.
           fetch-depth: 0
+      - uses: dtolnay/rust-toolchain@stable
+        with:
+          components: rustfmt, clippy
       - uses: actions/setup-node@v4
         with:
           node-version: 20

@@ -1,10 +1,12 @@
 # docker build -f deploy/container/Dockerfile --build-arg QUORATE_COMMIT="$(git rev-parse --short=10 HEAD)" -t "quorate:$(deploy/version)" .
 FROM rust:1.95-bookworm AS build
+# Profile-guided optimization needs these.
+RUN apt-get update && apt-get install -y --no-install-recommends python3 && rustup component add llvm-tools
 WORKDIR /source
 COPY . .
 # For `quorate --version`. The build context has no .git.
 ARG QUORATE_COMMIT
-RUN cargo build --release --locked -p quorate && strip target/release/quorate && deploy/licenses >target/THIRD-PARTY-LICENSES
+RUN REQUIRE_TOOLS=1 make optimized && strip target/optimized/quorate && deploy/licenses >target/THIRD-PARTY-LICENSES
 
 FROM debian:bookworm-slim
 # deploy/version writes the version.
@@ -13,7 +15,7 @@ LABEL org.opencontainers.image.title="Quorate" \
       org.opencontainers.image.licenses="Apache-2.0"
 # Backups to object stores need the CA certificates. The Helm chart uses curl to read the replica count from the Kubernetes API.
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl libstdc++6 && rm -rf /var/lib/apt/lists/*
-COPY --from=build /source/target/release/quorate /usr/bin/quorate
+COPY --from=build /source/target/optimized/quorate /usr/bin/quorate
 COPY --from=build /source/LICENSE /source/target/THIRD-PARTY-LICENSES /usr/share/doc/quorate/
 RUN mkdir /data && chown 6379:6379 /data
 USER 6379:6379

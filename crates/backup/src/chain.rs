@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use quorate_env::calendar::stamp;
 use quorate_replica::backup::log_archive::{Name, position_in};
-use quorate_replica::calendar::stamp;
 
 use crate::listing::{Listing, Sizes};
 
@@ -139,7 +139,7 @@ pub(crate) fn expired(listing: &Listing, keep: usize) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_replica::calendar::stamp_ms;
+    use quorate_env::calendar::stamp_ms;
 
     use super::*;
 

@@ -9,8 +9,8 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use anyhow::{Context, bail};
+use quorate_env::calendar::utc;
 use quorate_env::{Env, real};
-use quorate_replica::calendar::utc;
 use quorate_replica::dropped;
 use quorate_replica::recovery::point_in_time::{self, DeletionReport};
 use quorate_replica::recovery::predecessor::{Predecessor, Succession};

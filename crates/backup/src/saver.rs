@@ -5,11 +5,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use quorate_env::calendar::stamp;
 use quorate_env::{Instant, wall_ms};
 use quorate_replica::backup::BackupVerifier;
 use quorate_replica::backup::log_archive::{self, Name, Packing};
 use quorate_replica::backup::position::PositionId;
-use quorate_replica::calendar::stamp;
 
 use crate::chain;
 use crate::compression::Recipients;

@@ -1,7 +1,7 @@
 //! The restorable window: how far back the files in a location allow a point-in-time recovery without a gap.
 
+use quorate_env::calendar::stamp_ms;
 use quorate_replica::backup::log_archive::Name;
-use quorate_replica::calendar::stamp_ms;
 
 use crate::chain::BaseBackup;
 use crate::listing::Listing;

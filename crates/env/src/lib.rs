@@ -3,6 +3,7 @@
 //! Crates above this one reach the outside world only through an [`Env`], so that the deterministic simulator can replace all of it.
 //!
 //! - [`budget`]: the memory limit shared by all queues of a node ([`Budget`]).
+//! - [`calendar`]: timestamps in messages and file names.
 //! - [`clock`]: [`Instant`] (monotonic, and running while the host is suspended), the wall clock, [`sleep`] and [`timeout`]. The clocks are
 //!   read through a thread-local source, because the Raft library needs a `now()` without a handle.
 //! - [`disk`]: completion-based writes and fsyncs ([`Disk`]).
@@ -12,6 +13,7 @@
 //! - [`real`]: the implementations that use the operating system.
 
 pub mod budget;
+pub mod calendar;
 pub mod clock;
 pub mod disk;
 pub mod io_threads;

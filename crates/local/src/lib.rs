@@ -36,11 +36,11 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use quorate_bus::secret::Secret;
 use quorate_client::Client;
 use quorate_client::admin::{self, Member};
 use quorate_env::real::{BOOT_ID_FILE, RealRandom};
 use quorate_env::{Instant, wall_ms};
-use quorate_replica::Secret;
 use rustix::process::{Pid, Signal, kill_process};
 
 use cluster_file::{ClusterFile, NodeEntry};

@@ -236,7 +236,7 @@ async fn read_handshake(
             if let Some(region) = digit {
                 return Ok(region.into());
             }
-        } else if let Some((from, _)) = quorate_replica::caller(handshake)? {
+        } else if let Some((from, _)) = quorate_bus::greeting::caller(handshake)? {
             return Ok(machine_id(from));
         }
     }
@@ -302,7 +302,7 @@ mod tests {
             .unwrap();
         let network = Network::start(vec![port_forward], CallerId::Address).unwrap();
         let stream = TcpStream::connect(listen).unwrap();
-        stream.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
+        stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         (network, stream)
     }
 
@@ -318,6 +318,7 @@ mod tests {
             stream.write_all(b"a").unwrap();
             assert_eq!(answer(&mut stream).unwrap(), b'a');
             network.cut(&[link]);
+            stream.set_read_timeout(Some(Duration::from_millis(200))).unwrap();
             stream.write_all(b"b").unwrap();
             assert_eq!(answer(&mut stream).unwrap_err().kind(), io::ErrorKind::WouldBlock, "{link:?}");
             network.heal(&[link], false);
@@ -333,7 +334,6 @@ mod tests {
         assert_eq!(answer(&mut stream).unwrap(), b'a');
         network.cut(&[(0, 1)]);
         network.heal(&[(0, 1)], true);
-        stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
         stream.write_all(b"b").unwrap();
         assert!(answer(&mut stream).is_err(), "the byte was lost with the connection");
     }

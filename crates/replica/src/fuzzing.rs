@@ -11,6 +11,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::FutureExt;
 use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
+use quorate_bus::greeting::caller;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncRead, ReadBuf};
@@ -23,7 +24,7 @@ use crate::transport::frame::{MessageReader, MessageWriter, append_message};
 use crate::transport::handshake::{Challenge, Proof, Welcome};
 use crate::transport::messages::{Admin, JoinRequest, Probe, ReadIndex, Request, Response, SnapshotHeader};
 use crate::transport::{
-    Class, Hello, MAGIC, PROTOCOL_VERSION, caller, decode_append, decode_append_reply, encode_append,
+    Class, Hello, MAGIC, PROTOCOL_VERSION, decode_append, decode_append_reply, encode_append,
     encode_append_reply,
 };
 use crate::types::{

@@ -28,7 +28,7 @@
 //! | `changesets`, `conflict_archive`, `snapshot` | the changesets and the older conflicts of an active-active region; snapshot files |
 //! | `clock`, `codec`, `timing` | the log's clock, encodings, Raft timeouts |
 //! | `types` | openraft's type configuration, members |
-//! | [`calendar`], `client`, `disk_space`, `durable`, `histogram`, `runtime`, `trace` | [`Client`], openraft's runtime, utilities |
+//! | `client`, `disk_space`, `durable`, `histogram`, `runtime`, `trace` | [`Client`], openraft's runtime, utilities |
 //!
 //! # The path of a write
 //!
@@ -51,7 +51,6 @@
 
 mod advice;
 pub mod backup;
-pub mod calendar;
 mod changesets;
 pub(crate) mod client;
 mod clock;
@@ -86,9 +85,9 @@ pub use disk_space::DiskSpace;
 pub use histogram::Histogram;
 pub use identity::Identity;
 pub use identity::contradiction::Contradicted;
-pub use identity::secret::Secret;
 pub use identity::timeline::{Ancestry, Lineage, Timeline, Transition};
 pub use integrity::{Comparisons, Integrity};
+pub use quorate_bus::secret::Secret;
 pub use quorate_keyspace::ReplyFormat;
 /// The stack size that the thread of a [`Replica`] needs.
 pub use quorate_keyspace::STACK_BYTES;
@@ -125,7 +124,7 @@ pub use transport::regions::{
     Announcement, NodeReport, RegionRequest, RegionResponse, StandbyReport, TimelineStatus,
 };
 pub use transport::{
-    CalledBy, ClusterSubscribers, CountsByName, Publication, SubscriptionKind, caller, handshake_refusal,
+    CalledBy, ClusterSubscribers, CountsByName, Publication, SubscriptionKind, handshake_refusal,
     listen_for_members, listening,
 };
 pub use types::{Member, NodeId, Role, WITNESS_LEVEL};

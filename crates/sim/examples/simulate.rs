@@ -1,4 +1,4 @@
-//! Executes many simulation runs on all CPU cores: `make sim SEEDS=1000`, or, after `make programs`, `target/debug/examples/simulate SEEDS
+//! Executes many simulation runs on all CPU cores: `make sim SEEDS=1000`, or, after `make simulator`, `target/debug/examples/simulate SEEDS
 //! [FIRST]`.
 //!
 //! With N cores, each core's child process takes every Nth seed, and is replaced after 20 seeds. A run that violates a guarantee prints its

@@ -2,6 +2,7 @@
 //!
 //! | module | contents |
 //! |---|---|
+//! | `parameters` | reads the `tls-*` parameters |
 //! | `files` | reads certificate and key files |
 //! | `material` | builds the rustls configurations from the files and parameters |
 //! | `trust` | verifies a peer's certificate, and completes chains |
@@ -30,6 +31,7 @@ mod files;
 mod material;
 mod network;
 mod nodes;
+mod parameters;
 mod stream;
 mod trust;
 mod x509;
@@ -40,7 +42,6 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 use std::time::Duration;
 
-use quorate_cluster::config::{Change, Config};
 use quorate_env::{Instant, Stream, clock, timeout};
 use tokio::runtime::Handle;
 use tokio::signal::unix::{SignalKind, signal};
@@ -53,6 +54,7 @@ use material::{CA_FILE, Material, Stamp};
 use stream::EncryptedStream;
 
 pub use network::{TlsNetwork, begins_encrypted};
+pub use parameters::{InvalidParameter, Parameters};
 
 /// How often the files are checked for changes.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -70,7 +72,8 @@ pub(crate) enum PeerKind {
 
 /// The TLS configuration of a node or a proxy, which can be reloaded at run time.
 pub struct Tls {
-    config: Config,
+    parameters: Box<Parameters<'static>>,
+    encode_refusal: fn(&str) -> Vec<u8>,
     current: RwLock<Current>,
     /// The runtime of the handshake thread, which is started on first use.
     handshake_runtime: OnceLock<Handle>,
@@ -85,29 +88,26 @@ struct Current {
 }
 
 impl Tls {
-    /// Loads the files that the parameters name, and reloads them at each CONFIG SET of a `tls-*` parameter.
+    /// Loads the files that the parameters name. `encode_refusal` encodes the reason for a node that connects without TLS.
     ///
     /// # Errors
-    /// If a file is missing or invalid. The error names its parameter.
-    pub fn new(config: Config) -> anyhow::Result<Arc<Self>> {
-        let (stamp, material) = (Stamp::of(&config, &[]), Material::load(&config, &[]));
-        let material = material.map_err(|(name, why)| anyhow::anyhow!("{name}: {why}"))?.map(Arc::new);
+    /// If a file is missing or invalid.
+    pub fn new(
+        parameters: Box<Parameters<'static>>,
+        encode_refusal: fn(&str) -> Vec<u8>,
+    ) -> Result<Self, InvalidParameter> {
+        let stamp = Stamp::of(&parameters);
+        let material = Material::load(&parameters)?.map(Arc::new);
         let current = RwLock::new(Current { material, stamp });
-        let tls = Arc::new(Self { config: config.clone(), current, handshake_runtime: OnceLock::new() });
-        let current_config = config.clone();
-        config.add_validator(move |changes| {
-            match changes.iter().any(|change| change.name.starts_with("tls-")) {
-                true => Material::load(&current_config, changes).map(|_| ()),
-                false => Ok(()),
-            }
-        });
-        let weak = Arc::downgrade(&tls);
-        config.on_change(move |change: &Change| {
-            if let Some(tls) = weak.upgrade().filter(|_| change.name.starts_with("tls-")) {
-                tls.reload(true);
-            }
-        });
-        Ok(tls)
+        Ok(Self { parameters, encode_refusal, current, handshake_runtime: OnceLock::new() })
+    }
+
+    /// Checks parameters before they are set.
+    ///
+    /// # Errors
+    /// Those of [`Self::new`].
+    pub fn validate(parameters: &Parameters<'_>) -> Result<(), InvalidParameter> {
+        Material::load(parameters).map(|_| ())
     }
 
     /// Reloads changed files and logs warnings, for the lifetime of the process.
@@ -130,12 +130,12 @@ impl Tls {
     }
 
     /// Reloads the files if they have changed, or unconditionally if `force` is set.
-    fn reload(&self, force: bool) {
-        let stamp = Stamp::of(&self.config, &[]);
+    pub fn reload(&self, force: bool) {
+        let stamp = Stamp::of(&self.parameters);
         if !force && stamp == self.current.read().unwrap_or_else(PoisonError::into_inner).stamp {
             return;
         }
-        let loaded = Material::load(&self.config, &[]);
+        let loaded = Material::load(&self.parameters);
         let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
         let is_new = std::mem::replace(&mut current.stamp, stamp) != Stamp::default();
         // The CA's clock may be ahead. Unless the operator forces the reload, the old certificate stays in use until the new one is valid.
@@ -326,11 +326,13 @@ mod tests {
             Some(params.not_after.unix_timestamp())
         };
         let first = install(2020, 2200);
-        let (config, path) = (Config::default(), file.to_str().unwrap());
-        for (name, value) in [("tls-cert-file", path), ("tls-key-file", path), ("tls-auth-clients", "no")] {
-            config.set_at_start(name, value).unwrap();
-        }
-        let tls = Tls::new(config).unwrap();
+        let path = file.to_str().unwrap().to_owned();
+        let parameters = move |name: &str| match name {
+            "tls-cert-file" | "tls-key-file" => path.clone(),
+            "tls-auth-clients" | "tls-cluster" => "no".to_owned(),
+            _ => String::new(),
+        };
+        let tls = Tls::new(Box::new(parameters), |why| why.into()).unwrap();
         let early = install(2199, 2201);
         tls.reload(false);
         assert_eq!((tls.expires_at(), tls.warning()), (first, None));

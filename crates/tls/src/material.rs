@@ -4,7 +4,6 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use quorate_cluster::config::{BusTlsMode, Change, ClientCertMode, Config};
 use tokio_rustls::rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use tokio_rustls::rustls::server::NoClientAuth;
 use tokio_rustls::rustls::server::danger::ClientCertVerifier;
@@ -16,11 +15,9 @@ use crate::deferred::DeferredVerifier;
 use crate::expiry::{CaExpiry, Validity};
 use crate::files::{self, certificates, list_files};
 use crate::nodes::{NodeClientVerifier, NodeServerVerifier};
+use crate::parameters::{BusTlsMode, ClientCertMode, InvalidParameter, Parameters, path};
 use crate::trust::{Trust, provider};
 use crate::x509;
-
-/// The name of an invalid parameter, and the reason.
-type InvalidParameter = (&'static str, String);
 
 const CERT: &str = "tls-cert-file";
 const KEY: &str = "tls-key-file";
@@ -49,34 +46,23 @@ pub(crate) struct Material {
 pub(crate) struct Stamp(Vec<Option<files::FileStamp>>);
 
 impl Stamp {
-    pub(crate) fn of(config: &Config, changes: &[Change]) -> Self {
+    pub(crate) fn of(parameters: &Parameters<'_>) -> Self {
         let names = [CERT, KEY, CLIENT_CERT, CLIENT_KEY, CA_FILE];
-        let mut paths: Vec<PathBuf> = names.iter().filter_map(|name| path(config, changes, name)).collect();
-        if let Some(dir) = path(config, changes, CA_DIR) {
+        let mut paths: Vec<PathBuf> = names.iter().filter_map(|name| path(parameters, name)).collect();
+        if let Some(dir) = path(parameters, CA_DIR) {
             paths.extend(list_files(&dir).unwrap_or_default());
         }
         Self(paths.iter().map(|path| files::file_stamp(path)).collect())
     }
 }
 
-/// The value of a parameter after `changes` are applied.
-fn value(config: &Config, changes: &[Change], name: &str) -> String {
-    let changed = changes.iter().find(|change| change.name == name).map(|change| change.value.clone());
-    changed.or_else(|| config.get(name)).unwrap_or_default()
-}
-
-fn path(config: &Config, changes: &[Change], name: &str) -> Option<PathBuf> {
-    Some(value(config, changes, name)).filter(|path| !path.is_empty()).map(PathBuf::from)
-}
-
 impl Material {
     /// Loads all files. Returns `None` if no certificate is configured and none is needed.
-    pub(crate) fn load(config: &Config, changes: &[Change]) -> Result<Option<Self>, InvalidParameter> {
-        let value = |name: &str| value(config, changes, name);
-        let path = |name: &str| path(config, changes, name);
-        let between_nodes = !matches!(value("tls-cluster").as_str(), "" | "no");
+    pub(crate) fn load(parameters: &Parameters<'_>) -> Result<Option<Self>, InvalidParameter> {
+        let path = |name: &str| path(parameters, name);
+        let between_nodes = BusTlsMode::of(parameters) != BusTlsMode::Off;
         let Some(cert) = path(CERT) else {
-            let needed = config.tls_port() != 0 || between_nodes;
+            let needed = parameters("tls-port") != "0" || between_nodes;
             return if needed {
                 Err((CERT, "tls-port and tls-cluster need a certificate".into()))
             } else {
@@ -96,16 +82,12 @@ impl Material {
                 return Err((CLIENT_CERT, "the certificate of tls-client-key-file is missing".into()));
             }
         };
-        let asks = match value("tls-auth-clients").as_str() {
-            "no" => ClientCertMode::Ignored,
-            "optional" => ClientCertMode::Optional,
-            _ => ClientCertMode::Required,
-        };
+        let asks = ClientCertMode::of(parameters);
         if trust.is_empty() && (asks == ClientCertMode::Required || between_nodes) {
             let why = "it is needed to judge certificates: of clients (unless tls-auth-clients no), and of nodes (tls-cluster)";
             return Err((CA_FILE, why.into()));
         }
-        let versions = versions(&value(PROTOCOLS))?;
+        let versions = versions(&parameters(PROTOCOLS))?;
         let asks = if trust.is_empty() { ClientCertMode::Ignored } else { asks };
         let clients: Arc<dyn ClientCertVerifier> = match asks {
             ClientCertMode::Required => trust.clone(),
@@ -229,9 +211,4 @@ pub(crate) fn server_name(addr: &str) -> io::Result<ServerName<'static>> {
     let host =
         addr.rsplit_once(':').map_or(addr, |(host, _)| host).trim_start_matches('[').trim_end_matches(']');
     ServerName::try_from(host.to_owned()).map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))
-}
-
-/// Whether the cluster bus uses TLS (`tls-cluster`).
-pub(crate) fn bus_encryption(config: &Config) -> BusTlsMode {
-    config.tls_cluster()
 }

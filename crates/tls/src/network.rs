@@ -10,16 +10,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use quorate_cluster::config::BusTlsMode;
 use quorate_env::{
     BoxFuture, Duplex, Instant, Keepalive, ListenOptions, Listener, Network, Stream, TlsPeer, timeout,
 };
-use quorate_replica::handshake_refusal;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::task::JoinSet;
 
 use crate::failures::{self, Link};
-use crate::material::{self, CA_FILE};
+use crate::material::CA_FILE;
+use crate::parameters::BusTlsMode;
 use crate::{HANDSHAKE_TIMEOUT, PeerKind, Tls, cause, dial_failure};
 
 /// The maximum number of concurrent handshakes. Further connections wait in the listen backlog.
@@ -68,7 +67,7 @@ impl TlsNetwork {
     }
 
     async fn dial_node(&self, addr: &str, watch: Keepalive) -> io::Result<Stream> {
-        let encryption = material::bus_encryption(&self.tls.config);
+        let encryption = BusTlsMode::of(&self.tls.parameters);
         let stream = self.plain.connect_with(addr, watch).await?;
         if encryption == BusTlsMode::Off || encryption == BusTlsMode::Both && self.is_known_as_plain(addr) {
             return Ok(stream);
@@ -200,7 +199,7 @@ async fn accept_handshake(
     if peer_kind != PeerKind::Node {
         return tls.accept(stream, peer_kind, from).await;
     }
-    let encryption = material::bus_encryption(&tls.config);
+    let encryption = BusTlsMode::of(&tls.parameters);
     if encryption == BusTlsMode::Off {
         return Ok(stream);
     }
@@ -214,7 +213,7 @@ async fn accept_handshake(
         BusTlsMode::On => {
             let why = "it does not use TLS, and tls-cluster is yes here";
             failures::record(Link::FromNode, &from.to_string(), why);
-            prefixed.write_all(&handshake_refusal(TLS_REQUIRED)).await?;
+            prefixed.write_all(&(tls.encode_refusal)(TLS_REQUIRED)).await?;
             Err(io::Error::new(io::ErrorKind::PermissionDenied, why))
         }
         _ => Ok(Box::new(prefixed)),

@@ -8,10 +8,10 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use quorate_checkers::{OpOutcome, Promise, Violation};
 use quorate_client::{Client, admin};
+use quorate_env::calendar::utc;
 use quorate_env::{Instant, wall_ms};
 use quorate_local::interrupt::StopFlag;
 use quorate_local::{LocalCluster, free_ports};
-use quorate_replica::calendar::utc;
 
 use crate::clients::Control;
 use crate::history::{Answer, Event};

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::{Context, bail, ensure};
+use quorate_env::calendar::utc;
 use quorate_env::{Env, real, wall_ms};
 use quorate_keyspace::Keyspace;
 use quorate_replica::Secret;
-use quorate_replica::calendar::utc;
 use quorate_replica::recovery::point_in_time::{self, RecoverySource, RecoveryTarget, Verified};
 use quorate_replica::recovery::predecessor::Predecessor;
 use quorate_replica::recovery::restore::restore_replacing;

@@ -8,7 +8,6 @@
 //! - `position`: the identity of a position in a log.
 //! - `credentials`: what a node presents in a handshake.
 //! - `scrub`: rewrites a damaged identity file while the node runs.
-//! - `secret`: the cluster secret.
 //! - `start_records`: the replicated record of each member's latest run.
 //! - `timeline`: which fork of the history the node follows.
 
@@ -17,7 +16,6 @@ pub(crate) mod credentials;
 mod known_losses;
 pub(crate) mod position;
 mod scrub;
-pub(crate) mod secret;
 pub(crate) mod start_records;
 pub(crate) mod timeline;
 
@@ -28,6 +26,7 @@ use std::sync::atomic::{AtomicU16, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_bus::secret::{self, Secret};
 use quorate_env::{Env, Instant, Op};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::level;
@@ -40,7 +39,6 @@ use crate::integrity::Integrity;
 use crate::types::{Member, NodeId};
 use contradiction::{Cause, Contradiction, RunHistory};
 use credentials::{Credentials, HelloExtension, Refusal, ShardPrefix};
-use secret::Secret;
 use timeline::Timeline;
 
 /// The name of the identity file in the data directory.

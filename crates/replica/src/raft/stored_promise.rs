@@ -6,9 +6,9 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use quorate_bus::secret::replace_file;
 use quorate_env::{Env, Instant, clock};
 
-use crate::identity::secret::replace_file;
 use crate::timing::Timing;
 
 const FILE: &str = "lease-promise";

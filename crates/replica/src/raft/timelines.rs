@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use openraft::raft::AppendEntriesRequest;
+use quorate_bus::secret::Secret;
 use quorate_env::{Env, timeout};
 use quorate_keyspace::batch::parse_header;
 use quorate_keyspace::level;
@@ -18,7 +19,6 @@ use super::regions::{BLANK_ENTRIES_MAX, common_index, region_response, terms_of}
 use super::repair_source::PEERS_FILE;
 use crate::codec::EntryKind;
 use crate::identity::Identity;
-use crate::identity::secret::Secret;
 use crate::identity::timeline::{Timeline, fork_term};
 use crate::transport::messages::{ForcedVoters, LogDoubts, Request};
 use crate::transport::regions::{Announcement, NodeReport, RegionRequest, RegionResponse};

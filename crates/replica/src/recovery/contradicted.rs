@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_bus::secret::Secret;
 use quorate_env::Env;
 use quorate_log::{Log, Options};
 
@@ -16,7 +17,6 @@ use super::rewind::lost_writes::History;
 use crate::dropped::DroppedData;
 use crate::identity::Identity;
 use crate::identity::contradiction::Contradicted;
-use crate::identity::secret::Secret;
 use crate::identity::timeline::Transition;
 use crate::raft::timelines::TimelineClient;
 use crate::transport::history::HistoryReport;

@@ -8,12 +8,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use quorate_bus::secret::Secret;
 use quorate_env::Env;
 use quorate_keyspace::Keyspace;
 
 use super::unsafe_recovery::inspect;
 use crate::identity::Identity;
-use crate::identity::secret::Secret;
 use crate::identity::timeline::{ANY_CLUSTER, TERMS_PER_NODE, Timeline};
 use crate::raft::timelines::TimelineClient;
 use crate::types::{Member, NodeId};

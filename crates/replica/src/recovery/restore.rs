@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
+use quorate_bus::secret::Secret;
 use quorate_env::{Env, wall_ms};
 use quorate_keyspace::Keyspace;
 use quorate_log::{Log, Options, ShardId};
@@ -12,7 +13,6 @@ use super::predecessor::Predecessor;
 use super::unsafe_recovery::{NewCluster, SEGMENT_BYTES, append_only_voter, close_trusted, only_voter};
 use crate::durable::durable;
 use crate::identity::Identity;
-use crate::identity::secret::Secret;
 use crate::identity::start_records::START_PREFIX;
 use crate::identity::timeline::fork_term;
 use crate::snapshot::{READ_BYTES, SnapshotStore};

@@ -17,6 +17,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use hmac::{Hmac, Mac};
+use quorate_bus::secret::Secret;
 use quorate_env::{Env, Listener, Stream, timeout};
 use quorate_keyspace::level;
 use serde::{Deserialize, Serialize};
@@ -28,7 +29,6 @@ use super::handshake::{self, Challenge};
 use super::{Class, HANDSHAKE_BYTES_MAX, Hello, MAGIC, PROTOCOL_VERSION};
 use crate::codec::{decode, decode_first, encode};
 use crate::identity::credentials::HelloExtension;
-use crate::identity::secret::Secret;
 
 /// Timeout of one request, on both sides.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);

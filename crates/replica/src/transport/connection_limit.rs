@@ -7,13 +7,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_bus::secret::Secret;
 use quorate_env::{Instant, timeout};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::oneshot;
 
 use super::handshake::{self, AuthenticatedCaller, HandshakeError, Nonce};
 use crate::identity::credentials::HelloExtension;
-use crate::identity::secret::Secret;
 
 /// The maximum number of unauthenticated connections.
 pub(crate) const UNAUTHENTICATED_MAX: usize = 256;

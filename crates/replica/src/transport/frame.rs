@@ -8,6 +8,8 @@ use std::io;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+pub(crate) use quorate_bus::greeting::first_message;
+use quorate_bus::greeting::{HEADER_BYTES, LAST};
 use quorate_env::{Budget, Charge, MemoryUse};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
@@ -22,11 +24,6 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = quorate_log::PAYLOAD_BYTES_MAX + (4 
 const TOTAL_BYTES: usize = 8;
 /// How often a message that waits for memory retries.
 const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// Header of a frame: payload length with [`LAST`] in the top bit, then the CRC-32C of the payload.
-const HEADER_BYTES: usize = 8;
-/// Marks the last frame of a message.
-const LAST: u32 = 1 << 31;
 
 /// Appends a message to `out` as frames. Several messages appended before one write share one system call.
 pub(crate) fn append_message(out: &mut Vec<u8>, parts: &[&[u8]]) {
@@ -83,23 +80,6 @@ impl Framer {
         out[start..start + 4].copy_from_slice(&len.to_le_bytes());
         out[start + 4..payload].copy_from_slice(&crc.to_le_bytes());
         true
-    }
-}
-
-/// Parses a single-frame message at the start of `bytes`. Returns `None` if more bytes are needed.
-pub(crate) fn first_message(bytes: &[u8], limit: usize) -> io::Result<Option<&[u8]>> {
-    let Some((header, rest)) = bytes.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
-    let (word, crc) = header.split_at(4);
-    let word = u32::from_le_bytes(word.try_into().expect("four bytes"));
-    let crc = u32::from_le_bytes(crc.try_into().expect("four bytes"));
-    let len = (word & !LAST) as usize;
-    if word & LAST == 0 || len > limit {
-        return Err(bad(format!("expected a single-frame message of at most {limit} bytes")));
-    }
-    match rest.get(..len) {
-        None => Ok(None),
-        Some(payload) if crc32c::crc32c(payload) == crc => Ok(Some(payload)),
-        Some(_) => Err(bad("a frame has a wrong checksum".to_owned())),
     }
 }
 

@@ -21,19 +21,17 @@ use std::io;
 
 use bytes::Bytes;
 use hmac::{Hmac, Mac};
+use quorate_bus::secret::Secret;
 use quorate_env::Random;
 use serde::{Deserialize, Serialize};
 use sha2::Sha256;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use super::frame::{append_message, read_small};
-use super::{Denied, Hello, MAGIC, PROTOCOL_VERSION};
+use super::{Denied, HANDSHAKE_BYTES_MAX, Hello, MAGIC, PROTOCOL_VERSION};
 use crate::codec::{decode, decode_first, encode};
 use crate::identity::credentials::{Credentials, HelloExtension, Refusal};
-use crate::identity::secret::Secret;
 
-/// The maximum message size before the peer is authenticated.
-pub(crate) const HANDSHAKE_BYTES_MAX: usize = 4 << 10;
 /// Domain separator, so that these tags are valid nowhere else.
 const PURPOSE: &[u8] = b"quorate bus";
 /// The roles that are hashed into a tag.

@@ -6,13 +6,13 @@
 use std::io;
 use std::sync::{Arc, Mutex};
 
+use quorate_bus::secret::Secret;
 use quorate_env::{Env, Stream};
 use tokio::sync::Notify;
 
 use super::retired_secrets;
 use super::shutdown::until;
 use crate::identity::Identity;
-use crate::identity::secret::Secret;
 
 /// The secrets that a node currently uses. All shards share one keyring.
 #[derive(Clone)]

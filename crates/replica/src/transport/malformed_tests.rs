@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use quorate_bus::greeting::caller;
 use serde::de::DeserializeOwned;
 
 use super::frame::{MessageReader, append_message};

@@ -58,20 +58,18 @@ pub(crate) use append::{decode_append, decode_append_reply, encode_append, encod
 pub use bootstrap_guard::{CalledBy, listen_for_members};
 pub(crate) use client::{Connection, Dialer, Peers, join_rpc};
 pub(crate) use frame::Message;
-pub(crate) use handshake::HANDSHAKE_BYTES_MAX;
 pub use handshake::handshake_refusal;
 pub use keepalive::listening;
 pub(crate) use keyring::Keyring;
 pub(crate) use pipe::Pipe;
 pub use publish::Publication;
 pub(crate) use publish::{InboxPermit, Publisher};
+pub(crate) use quorate_bus::greeting::{HANDSHAKE_BYTES_MAX, MAGIC};
 pub(crate) use shutdown::Shutdown;
 pub use subscribers::{ClusterSubscribers, CountsByName, SubscriptionKind};
 
 /// Changes with every incompatible change of the messages. Nodes with different protocol versions reject each other.
 pub(crate) const PROTOCOL_VERSION: u16 = 5;
-/// Starts every connection, so that a stray client is detected.
-pub(crate) const MAGIC: u64 = u64::from_be_bytes(*b"QUORATE\x01");
 /// The maximum message size for a node that is not a member yet.
 pub(crate) const JOIN_BYTES_MAX: usize = 64 << 10;
 
@@ -90,7 +88,7 @@ pub(crate) enum Class {
     NonHosting,
 }
 
-/// The first message on a connection.
+/// The first message on a connection. [`quorate_bus::greeting::caller`] reads its first five fields.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Hello {
     pub(crate) magic: u64,
@@ -106,17 +104,6 @@ pub(crate) struct Hello {
     /// The extension, which release 9da9938 neither sends nor reads.
     #[serde(skip)]
     pub(crate) extension: Option<HelloExtension>,
-}
-
-/// Extracts the caller's and the callee's node IDs from the first bytes of a connection, for a proxy between nodes. Returns `None` if more
-/// bytes are needed. A node without an ID calls as 0. Fails if this is not a cluster bus connection.
-pub fn caller(bytes: &[u8]) -> io::Result<Option<(NodeId, NodeId)>> {
-    let Some(message) = frame::first_message(bytes, HANDSHAKE_BYTES_MAX)? else { return Ok(None) };
-    let hello: Hello = crate::codec::decode(message)?;
-    if hello.magic != MAGIC {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "not the handshake of a node"));
-    }
-    Ok(Some((hello.from, hello.to)))
 }
 
 /// The peer rejects this node, and an immediate retry would not help.
@@ -181,6 +168,8 @@ impl Hello {
 
 #[cfg(test)]
 mod tests {
+    use quorate_bus::greeting::caller;
+
     use super::*;
 
     #[test]

@@ -6,6 +6,7 @@
 use std::io;
 use std::path::Path;
 
+use quorate_bus::secret::{Secret, replace_file};
 use quorate_env::Env;
 
 use super::frame::MessageReader;
@@ -13,7 +14,6 @@ use super::identify::send;
 use super::messages::Request;
 use super::{Class, Dialer, JOIN_BYTES_MAX, handshake};
 use crate::codec::encode;
-use crate::identity::secret::{Secret, replace_file};
 
 /// The file in the data directory. Each line has one secret in hexadecimal, the newest first.
 const FILE: &str = "cluster-secret.retired";

@@ -53,7 +53,7 @@ const ALLOCATOR: &str = "mimalloc";
 /// Runs the node until a signal or a client stops it.
 pub(crate) fn run(args: NodeArgs, log_file: Option<LogFile>) -> anyhow::Result<()> {
     let mut env = real::env().context("cannot start the disk threads")?;
-    let tls = Tls::new(args.config.clone())?;
+    let tls = crate::startup::tls::load(&args.config)?;
     let group = args.config.unixsocketgroup();
     env.net = Arc::new(BoundNetwork::new(env.net.clone(), args.bind.clone(), args.bus, &group)?);
     env.net = Arc::new(TlsNetwork::new(env.net.clone(), tls.clone()));

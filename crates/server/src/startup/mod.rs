@@ -5,6 +5,7 @@
 //! - `args`: the validated result.
 //! - `bind`, `announce`: the addresses that the node listens on and announces.
 //! - `sources`: where each cluster-wide setting came from.
+//! - `tls`: loads the certificates that the settings name.
 //! - `lifecycle`: leaving and rejoining a cluster under an orchestrator.
 
 pub(crate) mod announce;
@@ -14,3 +15,4 @@ pub(crate) mod flags;
 pub(crate) mod lifecycle;
 pub(crate) mod settings;
 pub(crate) mod sources;
+pub(crate) mod tls;

@@ -15,7 +15,7 @@ use clap::Args;
 use quorate_client::Client;
 use quorate_client::admin::{self, Member, NodeView};
 use quorate_client::login::LoginOptions;
-use quorate_replica::calendar::utc;
+use quorate_env::calendar::utc;
 use quorate_resp::Value;
 
 use super::overview;

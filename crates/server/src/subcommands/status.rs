@@ -9,7 +9,7 @@ use clap::Args;
 use quorate_client::Client;
 use quorate_client::admin::{self, Downtime, Member, NodeView, Region, Shard};
 use quorate_client::login::LoginOptions;
-use quorate_replica::calendar;
+use quorate_env::calendar;
 use serde::Serialize;
 
 use super::overview;

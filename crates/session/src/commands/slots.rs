@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use quorate_cluster::HOT_KEY_WINDOW_SECONDS;
+use quorate_env::calendar;
 use quorate_keyspace::{CommandError, Reply, SlotMigration};
 use quorate_rebalance::{Layout, Measure};
-use quorate_replica::calendar;
 
 use super::count;
 use super::table::Task;

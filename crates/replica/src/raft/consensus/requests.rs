@@ -4,6 +4,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_bus::secret::Secret;
 use quorate_env::Env;
 use quorate_env::net::BoxFuture;
 use quorate_inject::{Bug, is_injected};
@@ -11,7 +12,6 @@ use quorate_inject::{Bug, is_injected};
 use super::Consensus;
 use crate::disk_space::{self, DiskSpace};
 use crate::identity::Identity;
-use crate::identity::secret::Secret;
 use crate::timing::SharedTiming;
 use crate::transport::messages::{Admin, JoinRequest, Probe, ReadIndex, Request, Response};
 use crate::transport::regions::{RegionRequest, RegionResponse};

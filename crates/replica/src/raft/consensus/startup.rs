@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use quorate_bus::secret::Secret;
 use quorate_env::net::BoxFuture;
 use quorate_env::{Env, Instant, Listener};
 use quorate_inject::{Bug, is_injected};
@@ -15,7 +16,6 @@ use tracing::Instrument;
 use super::{ClusterHandler, Consensus, NodeShared, Proposer};
 use crate::clock::Clock;
 use crate::codec::decode_vote;
-use crate::identity::secret::Secret;
 use crate::identity::{Identity, start_records};
 use crate::raft::Raft;
 use crate::raft::history::History;

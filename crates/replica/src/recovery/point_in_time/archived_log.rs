@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::rc::Rc;
 use std::{fmt, io};
 
+use quorate_env::calendar::stamp;
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::Keyspace;
 use quorate_log::Entry;
@@ -15,7 +16,6 @@ use super::replay::time_of;
 use crate::backup::Base;
 use crate::backup::log_archive::{Archive, Name};
 use crate::backup::position::{BatchId, PositionId};
-use crate::calendar::stamp;
 
 /// The difference between the clocks of two hosts that is no evidence of anything.
 const CLOCK_SKEW_MS: u64 = 1000;

@@ -26,6 +26,7 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::{fmt, io};
 
+use quorate_env::calendar::{stamp, utc};
 use quorate_env::{Completion, Env};
 use quorate_keyspace::Keyspace;
 use quorate_keyspace::batch::BatchReader;
@@ -34,7 +35,6 @@ use quorate_log::{Entry, Log, Options, ShardId};
 use super::data_directory::{shard_count, snapshots_of};
 use crate::backup;
 use crate::backup::log_archive::Archive;
-use crate::calendar::{stamp, utc};
 use crate::codec::EntryKind;
 use crate::durable::durable;
 use shards::{ClusterReplay, Outlining, ReplayOutcome};

@@ -16,6 +16,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 use quorate_env::Env;
+use quorate_env::calendar::utc;
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::{DATABASES_DEFAULT, Keyspace, MergeError, NoHost, TxnId, TxnRecord};
 use quorate_log::{Log, ShardId};
@@ -26,7 +27,6 @@ use super::replay::{Replay, Source, time_of};
 use super::{RecoveryPoint, RecoveryTarget, refused};
 use crate::backup::Base;
 use crate::backup::log_archive::Archive;
-use crate::calendar::utc;
 use crate::recovery::data_directory::shard_count;
 
 /// The result of replaying to a recovery target.

@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::{fmt, io};
 
+use quorate_env::calendar::{stamp_ms, utc};
 use quorate_keyspace::{Keyspace, NoHost};
 
 use super::archived_log::OtherHistory;
 use super::shards::ClusterReplay;
 use crate::backup::log_archive::{Archive, Name};
-use crate::calendar::{stamp_ms, utc};
 
 /// An interval that cannot be restored.
 #[derive(Debug, Clone, PartialEq, Eq)]

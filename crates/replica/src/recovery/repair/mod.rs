@@ -22,13 +22,13 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 
+use quorate_bus::secret::Secret;
 use quorate_env::{Env, Listener, LocalBoxFuture};
 use quorate_inject::{Bug, is_injected};
 use quorate_log::{Damage, DamagedEntry, Log, Options, Patch, Recovery, Remedy};
 
 use crate::durable::durable;
 use crate::identity::Identity;
-use crate::identity::secret::Secret;
 use crate::raft::history::uncompared::Uncompared;
 use crate::transport::repair::RepairRequest;
 use peers::RepairPeers;

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use quorate_bus::secret::Secret;
 use quorate_env::{Env, Instant, Listener, Stream, clock, timeout};
 use quorate_log::{ShardId, find_payload};
 
 use crate::advice::REPLACE_NODE_ADVICE;
 use crate::identity::Identity;
 use crate::identity::credentials::HelloExtension;
-use crate::identity::secret::Secret;
 use crate::raft::repair_source::PEERS_FILE;
 use crate::recovery::data_directory::{snapshot_dir, snapshot_files};
 use crate::snapshot::DIVERGED_FILE;

@@ -14,6 +14,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
+use quorate_bus::secret::Secret;
 use quorate_env::Env;
 use quorate_log::{Log, Options, Recovery};
 
@@ -22,7 +23,6 @@ use super::point_in_time::{RecoveryPoint, check_rollback, roll_back};
 use super::unsafe_recovery::{SEGMENT_BYTES, SHARD, close_trusted};
 use crate::dropped::DroppedData;
 use crate::identity::Identity;
-use crate::identity::secret::Secret;
 use crate::identity::timeline::Timeline;
 use crate::raft::regions::{common_index, terms_of};
 use crate::transport::{Dialer, Keyring};

@@ -131,7 +131,7 @@ async fn serve_proxy(
     cluster: Vec<String>,
     login: Login,
 ) -> anyhow::Result<()> {
-    let (mut signals, env, tls) = (Signals::listen()?, real::env()?, Tls::new(config.clone())?);
+    let (mut signals, env, tls) = (Signals::listen()?, real::env()?, crate::startup::tls::load(&config)?);
     let listen = match command.listen.strip_suffix(":0") {
         Some(host) => resolve_address(&format!("{host}:1")).map(|addr| SocketAddr::new(addr.ip(), 0)),
         None => resolve_address(&command.listen),

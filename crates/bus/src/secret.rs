@@ -1,4 +1,4 @@
-//! The cluster secret. A peer must prove that it knows the secret before it may use the cluster bus ([`crate::transport`]). The secret
+//! The cluster secret. A peer must prove that it knows the secret before it may use the cluster bus. The secret
 //! never leaves the node and never appears in a report.
 
 use std::ops::RangeInclusive;
@@ -86,12 +86,12 @@ impl Secret {
     }
 
     /// Where the operator puts the next secret.
-    pub(crate) fn next_path(dir: &Path) -> PathBuf {
+    pub fn next_path(dir: &Path) -> PathBuf {
         dir.join(NEXT_FILE)
     }
 
     /// The next secret, if a rotation is in progress. Blocks.
-    pub(crate) fn next_in(env: &Env, dir: &Path) -> io::Result<Option<Self>> {
+    pub fn next_in(env: &Env, dir: &Path) -> io::Result<Option<Self>> {
         let path = Self::next_path(dir);
         let invalid = |why| io::Error::new(io::ErrorKind::InvalidData, format!("{}: {why}", path.display()));
         read(env, &path)?.map(|bytes| Self::parse(&bytes).map_err(invalid)).transpose()
@@ -108,17 +108,17 @@ impl Secret {
     }
 
     /// Durably writes the secret to a data directory. Like every file that `env` creates, only the owner can read it. Blocks.
-    pub(crate) fn store(&self, env: &Env, dir: &Path) -> io::Result<()> {
+    pub fn store(&self, env: &Env, dir: &Path) -> io::Result<()> {
         replace_file(env, &Self::path(dir), self.to_file())
     }
 
     /// A checksum that detects a damaged file.
-    pub(crate) fn checksum(&self) -> u32 {
+    pub fn checksum(&self) -> u32 {
         crc32c::crc32c(&self.0)
     }
 
     /// Derives the secret for one connection. With TLS it is bound to the session, so a man in the middle cannot relay a proof.
-    pub(crate) fn bound_to(&self, stream: &Stream) -> Self {
+    pub fn bound_to(&self, stream: &Stream) -> Self {
         let Some(secured) = stream.tls_peer() else { return self.clone() };
         let mut hash = self.hmac();
         hash.update(BINDING_CONTEXT);
@@ -145,13 +145,13 @@ impl Secret {
     }
 
     /// Starts an HMAC with the secret as its key.
-    pub(crate) fn hmac(&self) -> Hmac<Sha256> {
+    pub fn hmac(&self) -> Hmac<Sha256> {
         Hmac::new_from_slice(&self.0).expect("HMAC accepts keys of any length")
     }
 }
 
 /// Durably and atomically writes a secret file. Blocks.
-pub(crate) fn replace_file(env: &Env, path: &Path, contents: Bytes) -> io::Result<()> {
+pub fn replace_file(env: &Env, path: &Path, contents: Bytes) -> io::Result<()> {
     let new: Arc<Path> = path.with_added_extension("new").into();
     env.disk.run(vec![
         Op::Create { path: new.to_path_buf(), len: 0 },
@@ -164,7 +164,7 @@ pub(crate) fn replace_file(env: &Env, path: &Path, contents: Bytes) -> io::Resul
 }
 
 /// Reads a secret file, if it exists.
-pub(super) fn read(env: &Env, path: &Path) -> io::Result<Option<Bytes>> {
+pub fn read(env: &Env, path: &Path) -> io::Result<Option<Bytes>> {
     // Read one extra byte, so that an oversized file is not mistaken for a shorter one.
     env.disk.len(path)?.map(|len| env.disk.read(path, 0, (len as usize).min(FILE_BYTES_MAX + 1))).transpose()
 }
