@@ -126,6 +126,7 @@ def ms(text):
     return datetime.fromisoformat(text.removesuffix(" UTC") + "+00:00").timestamp() * 1000
 
 
+@pytest.mark.extended_except("1")
 @pytest.mark.parametrize("shards", [1, 4])
 def test_a_damaged_location_gives_the_state_that_it_claims_or_names_what_is_missing(make_cluster, tmp_path, long, shards):
     whole, key = tmp_path / "whole", identity(tmp_path, 0)

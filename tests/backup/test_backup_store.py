@@ -66,6 +66,7 @@ def saver(cluster):
     )
 
 
+@pytest.mark.extended
 def test_a_cluster_saves_itself_whoever_dies(make_cluster, s3, tmp_path):
     cluster = started(make_cluster(), s3)
     place = f"s3://{BUCKET}/whoever-dies"

@@ -57,6 +57,7 @@ def test_keys_are_refused_until_the_load_is_complete(waiting, tmp_path):
     eventually(lambda: http(waiting, "/health/ready")[0] == 200, "the node is ready")
 
 
+@pytest.mark.extended
 def test_without_the_refusal_a_client_would_miss_its_keys(waiting):
     waiting.kill()
     waiting.environment["QUORATE_INJECT_BUG"] = "ServesBeforeKeyLoad"

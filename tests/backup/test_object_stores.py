@@ -50,6 +50,7 @@ def test_checksums_are_sent_only_to_a_store_that_demands_them(node, rule):
         assert "whole: 1 keys" in run("restore", PLACE, environment=bucket.environment)[1]
 
 
+@pytest.mark.extended
 def test_a_large_base_backup_has_equal_parts_survives_a_slow_one_and_delays_no_log(make_cluster):
     log_has_come, attempts = threading.Event(), []
 
@@ -79,6 +80,7 @@ def test_a_large_base_backup_has_equal_parts_survives_a_slow_one_and_delays_no_l
         assert len(attempts) > 1 and "nothing is saved" not in node.log()
 
 
+@pytest.mark.extended
 def test_a_store_that_allows_no_delete_and_one_write_a_second_to_a_name(make_cluster):
     written, too_soon = {}, []
 
@@ -212,6 +214,7 @@ class Roles(MockServer):
         return (200, "role", {}) if request.path.startswith("/latest/") else error(403, "AccessDenied")
 
 
+@pytest.mark.extended_except("container")
 @pytest.mark.parametrize("source", ["web-identity", "container", "instance"])
 def test_a_role_is_used_only_when_it_is_selected(node, make_cluster, tls, tmp_path, source):
     (token := tmp_path / "token").write_text("token")

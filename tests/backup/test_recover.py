@@ -64,6 +64,7 @@ def damage_in_use(node):
     raise AssertionError("no segment has entries")
 
 
+@pytest.mark.extended
 def test_a_look_says_what_is_there_and_changes_nothing(stopped):
     before = {node: image(node.folder) for node in stopped.nodes}
     for node in stopped.nodes:

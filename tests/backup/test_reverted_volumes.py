@@ -69,6 +69,7 @@ def overtake(node, place, count):
     ship(node)
 
 
+@pytest.mark.extended_except("1")
 @pytest.mark.parametrize("count", [1, 3])
 def test_each_revert_begins_a_chain_and_retention_spares_the_abandoned_ones(make_cluster, tmp_path, count):
     place = tmp_path / "backups"
@@ -130,6 +131,7 @@ def test_spread_shards(make_cluster, tmp_path):
     assert_verified(place, 30, "--cluster", chain(nodes[0]))
 
 
+@pytest.mark.extended_except("plain")
 @pytest.mark.parametrize("is_encrypted", [False, True], ids=["plain", "encrypted"])
 def test_a_chain_without_identities(make_cluster, tmp_path, is_encrypted):
     place, key = tmp_path / "backups", identity(tmp_path, 0)

@@ -103,14 +103,15 @@ def check_redis_cli(cluster):
     assert call_whole(cluster.running[0], "DBSIZE") == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("kinds", "logs"),
     [
         ("python node", "shared"),
-        pytest.param("php", "shared", marks=pytest.mark.extended),
-        pytest.param("rust", "shared", marks=pytest.mark.extended),
-        pytest.param("go", "shared", marks=pytest.mark.extended),
-        pytest.param("python node", "separate", marks=pytest.mark.extended),
+        ("php", "shared"),
+        ("rust", "shared"),
+        ("go", "shared"),
+        ("python node", "separate"),
     ],
 )
 def test_clients_count_each_key_once_through_a_failover_and_a_rebalance(make_cluster, request, kinds, logs):

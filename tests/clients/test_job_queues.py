@@ -3,10 +3,12 @@
 import pytest
 
 
+@pytest.mark.extended
 def test_bullmq(stage, node_packages, figures):
     figures(**stage.perform("node", node_packages / "bullmq.js"))
 
 
+@pytest.mark.extended
 def test_rq(stage, python, figures):
     figures(**stage.perform(*python("rq_app.py")))
 
@@ -15,6 +17,7 @@ def test_dramatiq(stage, python, figures):
     figures(**stage.perform(*python("dramatiq_app.py")))
 
 
+@pytest.mark.extended
 def test_celery(stage, python, figures):
     figures(**stage.perform(*python("celery_app.py")))
 

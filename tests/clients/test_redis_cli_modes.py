@@ -69,6 +69,7 @@ def set_commands(numbers):
     return b"".join(b"*3\r\n$3\r\nSET\r\n$%d\r\n%s\r\n$1\r\nx\r\n" % (len(key), key) for key in (b"piped:%d" % n for n in numbers))
 
 
+@pytest.mark.extended
 def test_redis_cli_in_a_failover(full, cli):
     """Nothing that redis-cli does over a long time breaks or loses anything: it is a pause for it as well."""
     counts = cli(0, "-r", 40, "-i", 0.05, "INCR", "counted")

@@ -306,6 +306,7 @@ def test_a_transaction_belongs_to_one_user(cluster):
         assert bob.call("ACL", "WHOAMI") == b"bob"
 
 
+@pytest.mark.extended
 def test_users_have_an_end_on_every_node(cluster):
     """10,000, and what a node says of it is what every other says."""
     one, two, three = cluster.nodes

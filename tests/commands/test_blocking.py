@@ -256,6 +256,7 @@ def ask(connection, command):
     return connection.receive()
 
 
+@pytest.mark.extended
 def test_each_element_is_taken_once_while_leaders_are_killed(cluster, figures, long):
     poppers = [Popper(node, n) for n, node in enumerate(cluster.nodes * 4)]
     pushed, unsure = [], []

@@ -142,6 +142,7 @@ HIDDEN_SIZES = {
 }
 
 
+@pytest.mark.extended_except("follower-*")
 @pytest.mark.parametrize("kind", HIDDEN_SIZES)
 def test_a_reply_that_is_larger_than_it_seems_narrows_the_window(node, kind):
     stored, first, read = HIDDEN_SIZES[kind]

@@ -40,6 +40,7 @@ def entries(node):
     return sum(node.digest(log)[0] for log in range(LOGS))
 
 
+@pytest.mark.extended_except("*-3")
 @pytest.mark.parametrize("count", [1, LOGS])
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_a_request_that_cannot_write_takes_no_entry(nodes, keys, kind, count):
@@ -73,6 +74,7 @@ def test_a_script_that_turns_out_to_need_another_log_keeps_its_place(nodes, keys
             connection.call("CONFIG", "SET", "pipeline-order", before)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_it_sees_all_of_each_acknowledged_transaction(nodes, keys, kind):
     acknowledged = [0]
@@ -136,6 +138,7 @@ def test_a_message_follows_that_of_a_script_which_its_log_does_not_have_yet(node
             assert [subscriber.receive()[2] for _ in range(2)] == [b"%d" % n, b"plain"]
 
 
+@pytest.mark.extended_except("MULTI")
 @pytest.mark.parametrize("request_of", [
     lambda key: [("EVAL", "redis.call('set', KEYS[1], 1) return {redis.call('publish', ARGV[1], 'm')}", 1, key, "channel")],
     lambda key: [("MULTI",), ("SET", key, 1), ("PUBLISH", "channel", "m"), ("EXEC",)],

@@ -287,6 +287,7 @@ class Counter(threading.Thread):
             self.done += 1
 
 
+@pytest.mark.extended
 def test_optimistic_counters_across_failovers(cluster, figures, long):
     counters = [Counter(node, f"counter:{n % 2}") for n, node in enumerate(cluster.nodes * 2)]
     for _ in range(8 if long else 3):
@@ -321,6 +322,7 @@ def test_optimistic_counters_across_failovers(cluster, figures, long):
 NOT_TRIED = {"shutdown", "debug", "quit", "multi", "exec", "discard", "reset", "replicaof", "slaveof", "monitor", "psync"}
 
 
+@pytest.mark.extended
 @pytest.mark.slow_elections
 def test_large_transactions_are_whole_or_nothing(cluster):
     """What is large is copied in steps: its parts stay in order, and what is watched counts as ever."""
@@ -363,6 +365,7 @@ def test_large_transactions_are_whole_or_nothing(cluster):
     cluster.assert_digests_equal()
 
 
+@pytest.mark.extended
 @pytest.mark.slow_elections
 def test_every_command_can_be_a_step_or_is_refused(cluster):
     """Whatever a transaction holds, the node that carries it out goes on."""

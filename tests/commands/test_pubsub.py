@@ -298,6 +298,7 @@ def test_many_names_begin_and_end_in_steps(cluster):
         assert listener.receive() == [b"message", names[0].encode(), b"again"]
 
 
+@pytest.mark.extended
 @pytest.mark.no_failover
 def test_what_ended_makes_room_again(cluster):
     """Eight times 80 MB, where there is room for 256."""
@@ -316,6 +317,7 @@ def test_what_ended_makes_room_again(cluster):
         assert listener.call("PING") == "PONG" and node.call("PUBSUB", "CHANNELS") == []
 
 
+@pytest.mark.extended
 @pytest.mark.no_failover
 def test_who_does_not_read_what_it_is_told_goes_on_later(cluster):
     """The confirmations of one UNSUBSCRIBE are made as they are read, not all at once."""
@@ -334,6 +336,7 @@ def test_who_does_not_read_what_it_is_told_goes_on_later(cluster):
         assert listener.call("PING") == "PONG"
 
 
+@pytest.mark.extended
 def test_a_right_that_goes_while_a_client_subscribes_to_many(cluster):
     """It ends up listening to nothing, at whatever moment of the command the right went."""
     node, names = cluster.nodes[0], [f"channel:{n:05}" for n in range(20_000)]

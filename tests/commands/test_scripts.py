@@ -35,6 +35,7 @@ def start_with_little_stack(cluster, nodes):
         resource.setrlimit(resource.RLIMIT_STACK, old)
 
 
+@pytest.mark.extended_except("1")
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_scripts_that_go_deep_end_on_every_node(make_cluster, nodes):
     cluster = start_with_little_stack(make_cluster(), nodes)

@@ -26,6 +26,7 @@ def snapshots(node):
     return int(node.info("memory")["quorate_read_snapshots"])
 
 
+@pytest.mark.extended_except("separate")
 @pytest.mark.parametrize("logs", ["shared", "separate"])
 def test_a_scan_sees_whole_transactions_and_outlives_the_leader(make_cluster, logs):
     cluster = make_cluster(["shards=4", f"shard-logs={logs}", "write-timeout=30000"]).start(3)

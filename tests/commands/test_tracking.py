@@ -103,6 +103,7 @@ def test_a_change_on_any_node_is_told_to_who_read_the_key(cluster):
     assert client.silent() == []
 
 
+@pytest.mark.extended_except("DEL", "EVAL", "RENAME1")
 @pytest.mark.parametrize(
     "change",
     [
@@ -297,6 +298,7 @@ def test_the_table_has_a_limit(cluster):
     assert int(node.info("stats")["tracking_total_keys"]) == 4
 
 
+@pytest.mark.extended
 def test_a_copy_is_never_older_than_what_was_told(cluster):
     """A cache that follows invalidations converges on what was written, across kills of the leader."""
     keys = [f"k{n}" for n in range(20)]
@@ -390,6 +392,7 @@ GET_SECOND = "redis.call('SET', KEYS[1], 1) return redis.call('GET', KEYS[2])"
 LIBRARY = f"#!lua name=cached\nredis.register_function('second', function(KEYS) {GET_SECOND} end)"
 
 
+@pytest.mark.extended_except("EVAL-alone", "EVAL_RO-in a transaction")
 @pytest.mark.parametrize("transacted", [False, True], ids=["alone", "in a transaction"])
 @pytest.mark.parametrize(
     "script",

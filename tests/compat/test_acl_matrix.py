@@ -142,6 +142,7 @@ def test_acl_dryrun_says_what_redis_says(servers):
     assert not differences, f"{len(differences)} of {count}: " + "\n".join(map(str, differences[:40]))
 
 
+@pytest.mark.extended
 def test_what_is_really_refused_is_what_redis_refuses(servers, cluster, redis):
     theirs, ours = servers
     lines = [words for words in lines_of(theirs, ours, ["a1"]) if words[0].lower() not in NOT_TRIED]

@@ -98,6 +98,7 @@ def test_redis_cli_watches_the_server(some_node):
     assert len(latency.split()) >= 4, latency
 
 
+@pytest.mark.extended_except("follower-16")
 @pytest.mark.parametrize("pipeline", [1, 16])
 @pytest.mark.parametrize("where", ["leader", "follower"])
 def test_redis_benchmark(cluster, where, pipeline):
@@ -148,6 +149,7 @@ def test_redis_py(node, protocol):
     c.close()
 
 
+@pytest.mark.extended_except("node2-*")
 def test_redis_py_pipelines_and_transactions(node, protocol):
     c = connect(node, protocol)
     c.flushall()
@@ -192,6 +194,7 @@ def test_redis_py_asyncio(node, protocol):
     asyncio.run(work())
 
 
+@pytest.mark.extended_except("node1-resp2-leader", "node2-resp3-read_from_replicas")
 @pytest.mark.parametrize("replicas", [False, True], ids=["leader", "read_from_replicas"])
 def test_redis_py_cluster(node, protocol, replicas):
     c = RedisCluster(host="127.0.0.1", port=node.port, protocol=protocol, decode_responses=True, read_from_replicas=replicas)
@@ -228,6 +231,7 @@ def packages():
         run("npm", "ci", "--no-audit", "--no-fund", cwd=HERE, limit=300)
 
 
+@pytest.mark.extended_except("*-ioredis-cluster-2", "*-node-redis-3")
 @pytest.mark.parametrize("library, resp", [("ioredis", 2), ("ioredis-cluster", 2), ("node-redis", 2), ("node-redis", 3),
                                            ("node-redis-cluster", 2), ("node-redis-cluster", 3)])
 def test_javascript(packages, some_node, library, resp):

@@ -102,6 +102,7 @@ class Pipeline:
         return counts
 
 
+@pytest.mark.extended_except("*-0")
 @pytest.mark.parametrize("seed", range(12 if LONG else 3))
 @pytest.mark.parametrize("where", ["follower", "leader"])
 def test_every_prefix_is_explained(cluster, where, seed):

@@ -73,6 +73,7 @@ def words(line):
     return [word if isinstance(word, bytes) else str(word).encode() for word in line]
 
 
+@pytest.mark.extended_except("redis-3", "valkey-2")
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_replies_are_theirs(servers, protocol):
     run = Run(servers, sys.modules[__name__], protocol, protocol)

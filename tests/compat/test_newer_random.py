@@ -44,6 +44,7 @@ def finished_run(servers, family, seed):
     return run
 
 
+@pytest.mark.extended_except("*-1")
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("family", STEPS)
 def test_replies_notifications_and_state_are_those_of_redis(servers, family, seed):

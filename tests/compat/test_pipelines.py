@@ -31,6 +31,7 @@ def check(redis, node, commands):
         pytest.fail(f"the contents differ afterwards:\n{difference}")
 
 
+@pytest.mark.extended_except("leader-[12]", "follower-[0-3]")
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("where", ["leader", "follower"])
 def test_equal_to_redis(redis, cluster, where, seed):
@@ -47,6 +48,7 @@ def without_others(words):
     return name not in ("FLUSHALL", "SWAPDB", "MOVE", "SELECT", "RESET", "COPY")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(12 if LONG else 2))
 def test_equal_to_redis_under_load(redis, cluster, seed):
     """Six connections at once, two to each node, each in a database of its own."""

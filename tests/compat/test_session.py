@@ -148,6 +148,7 @@ def test_announcements_cost_nothing(node):
         c.close()
 
 
+@pytest.mark.extended_except("follower")
 def test_a_client_that_never_reads(cluster, node):
     with node.connect() as setup:
         setup.call("SET", "big", b"x" * MB)
@@ -190,6 +191,7 @@ def test_client_output_buffer_limit(node):
             c.call("CONFIG", "SET", "client-output-buffer-limit", "normal 0 0 0")
 
 
+@pytest.mark.extended_except("follower")
 def test_many_large_answers_reach_a_client_that_reads(node):
     with node.connect(timeout=60) as c:
         c.call("SET", "large", b"y" * (256 << 10))
@@ -199,6 +201,7 @@ def test_many_large_answers_reach_a_client_that_reads(node):
         assert all(len(r.value) == 256 << 10 for r in replies)
 
 
+@pytest.mark.extended_except("follower")
 def test_a_huge_pipeline(node):
     with node.connect(timeout=60) as c:
         c.call("DEL", "huge")
@@ -207,6 +210,7 @@ def test_a_huge_pipeline(node):
         assert [r.value for r in replies[::2]] == list(range(1, n + 1))
 
 
+@pytest.mark.extended_except("leader")
 def test_commands_that_wait_are_bounded(node):
     """A pipeline of large reads: its arguments wait in memory only up to a limit."""
     before = node.memory()
@@ -510,6 +514,7 @@ def test_cursors_are_read_as_redis_reads_them(cluster, redis):
 
 # Random picks
 
+@pytest.mark.extended_except("follower")
 def test_reads_pick_anew_however_fast_they_come(node):
     """One read after the other: neither do they repeat themselves, nor are some members picked more often than others."""
     members, picks = 10, 3000

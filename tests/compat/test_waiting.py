@@ -214,6 +214,7 @@ def prepare(clients):
         clients.control[0].call("XGROUP", "CREATE", stream, "g", "$", "MKSTREAM")
 
 
+@pytest.mark.extended_except("0", "1")
 @pytest.mark.parametrize("seed", range(40 if LONG else 8))
 def test_who_is_served_with_what(redis, cluster, seed):
     commands = scenario(random.Random(seed), 150 if LONG else 80, several=seed % 2 == 0)

@@ -194,6 +194,7 @@ def test_the_cases_cover_the_table(make_cluster):
     assert covered == {(p.name, value) for p in TABLE for value in p.valid}
 
 
+@pytest.mark.extended
 def test_a_node_starts_with_every_value(tmp_path, certificate):
     def check(settings):
         with Server(tmp_path, certificate | settings) as node, node.session() as connection:
@@ -214,6 +215,7 @@ def test_config_set_takes_every_value(tmp_path, certificate):
     in_parallel(check, combinations([p for p in TABLE if p.changes != "start"]))
 
 
+@pytest.mark.extended
 def test_a_refusal_at_start_names_the_parameter(tmp_path):
     def check(case):
         name, value = case

@@ -158,6 +158,7 @@ def test_the_archive_has_a_stripped_binary_that_serves(node):
     assert "\nopenraft " in notices and "Lua.org" in notices and "\nproptest " not in notices
 
 
+@pytest.mark.extended
 def test_the_debug_archive_has_the_symbols_of_the_binary(dist, home):
     program = unpack(dist / f"{ARCHIVE}.tar.gz", home)
     unpack(dist / f"{ARCHIVE}-debug.tar.gz", home)
@@ -167,6 +168,7 @@ def test_the_debug_archive_has_the_symbols_of_the_binary(dist, home):
     assert re.search(r" T main$", run("nm", "--extern-only", "--no-sort", symbols), re.MULTILINE)
 
 
+@pytest.mark.extended
 def test_addr2line_follows_the_debug_link(small_dist, scratch, home):
     address = re.search(r"^(\w+) T main$", run("nm", scratch / "small"), re.MULTILINE)[1]
     program = unpack(small_dist / f"{ARCHIVE}.tar.gz", home)
@@ -175,6 +177,7 @@ def test_addr2line_follows_the_debug_link(small_dist, scratch, home):
     assert run("addr2line", "-e", program, address).endswith("/small.c:3\n")
 
 
+@pytest.mark.extended
 @needs_dpkg
 @needs_gdb
 def test_gdb_finds_the_symbols_by_the_build_id(small_dist, home):
@@ -315,6 +318,7 @@ def job_result(worker, submit, node, directory):
             process.kill()
 
 
+@pytest.mark.extended
 def test_the_wheel_runs_a_job(dist, node, home):
     run(sys.executable, "-m", "venv", "--without-pip", home / "venv")
     python = home / "venv/bin/python"
@@ -330,6 +334,7 @@ def test_the_wheel_runs_a_job(dist, node, home):
     assert job_result([home / "venv/bin/quorate-worker", "tasks"], [python, "-c", submit], node, home) == "hello ann\n"
 
 
+@pytest.mark.extended
 def test_the_npm_archive_runs_a_job(dist, node, home):
     (home / "package.json").write_text("{}")
     run("npm", "install", "--offline", "--legacy-peer-deps", "--no-audit", "--no-fund", "--cache", home / "cache", dist / NPM, cwd=home)
@@ -344,6 +349,7 @@ def test_the_npm_archive_runs_a_job(dist, node, home):
     assert job_result([home / "node_modules/.bin/quorate-worker", "tasks.mjs"], ["node", "submit.mjs"], node, home) == "hello ann\n"
 
 
+@pytest.mark.extended
 def test_the_same_binary_and_sources_give_the_same_artifacts(home):
     program = small_program(home)
     sources = ["Makefile", "Cargo.toml", "LICENSE", "README.md", "package.json", "package-lock.json", "deploy", "clients", "Cargo.lock", "crates", "vendor"]

@@ -42,6 +42,7 @@ def test_the_chart_is_whole():
     assert base64.b64decode(given) == b"12345"
 
 
+@pytest.mark.extended
 def test_every_release_name_gives_valid_objects():
     label = r"[a-z]([-a-z0-9]{0,61}[a-z0-9])?"
     # Helm itself refuses a name of more than 53 characters.
@@ -70,6 +71,7 @@ def test_named_secrets_make_the_rendering_repeatable():
         assert why in refused.value.stderr
 
 
+@pytest.mark.extended
 def test_pods_restart_for_changed_values_and_not_for_scaling():
     def template(values):
         return render("--set", values)["StatefulSet", "shop"]["spec"]["template"]

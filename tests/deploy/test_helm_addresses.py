@@ -69,6 +69,7 @@ def configure(network, ordinal, families, sysctl):
     return [addresses[family] for family in families]
 
 
+@pytest.mark.extended_except("dual-stack")
 @pytest.mark.skipif(why_not() is not None or not HAS_IPV6, reason=why_not() or "the kernel has no IPv6")
 @pytest.mark.parametrize(
     ("families", "sysctl"),

@@ -73,6 +73,7 @@ def test_a_release_that_reuses_older_values_can_become_a_region(tmp_path):
     assert container(plain["StatefulSet", "shop"])["readinessProbe"]["httpGet"]["path"] == "/health/ready?wait-for-indexes=120"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("values", "message"),
     [
@@ -168,6 +169,7 @@ def remove_west(east, west):
     eventually(lambda: west.role() == "removed", "west learns of its removal", timeout=120)
 
 
+@pytest.mark.extended
 def test_two_releases_exchange_writes_and_a_removed_one_is_upgraded(regions):
     east, west = regions
     west.apply(render("--set", west.values))
@@ -183,6 +185,7 @@ def test_two_releases_exchange_writes_and_a_removed_one_is_upgraded(regions):
         west.first.call("GET", "cart:1")
 
 
+@pytest.mark.extended_except("plain")
 @pytest.mark.parametrize("regions", ["plain", "tls"], indirect=True)
 def test_the_job_joins_once_and_keeps_the_data_of_a_removed_region(regions):
     east, west = regions

@@ -41,6 +41,7 @@ def machine(tmp_path):
     write_program(tmp_path / "a checkout" / ".tools" / "bin" / "phpredis", "")
     (tmp_path / "a checkout" / ".tools" / "redis-py-4.6" / "redis").mkdir(parents=True)
     write_program(tmp_path / "a checkout" / "tests" / "install-tools", (REPOSITORY / "tests" / "install-tools").read_text())
+    write_program(tmp_path / "a checkout" / "tests" / "prerequisites", "#!/bin/sh\n")
     return tmp_path
 
 

@@ -79,7 +79,8 @@ def client_ports(release):
     return {port["port"] for port in release.objects["Service", "shop"]["spec"]["ports"]} - {9379}
 
 
-@pytest.mark.parametrize("release", [1, pytest.param(4, marks=pytest.mark.extended)], indirect=True)
+@pytest.mark.extended
+@pytest.mark.parametrize("release", [1, 4], indirect=True)
 def test_the_page_works_as_printed(release, tmp_path):
     terminal = Terminal(release)
     assert terminal.run_until("quorate status").count("  up  ") == 3
@@ -219,6 +220,7 @@ def released_chart(request, tmp_path):
     return tmp_path / CHART.relative_to(REPOSITORY)
 
 
+@pytest.mark.extended_except("*-replicas=3")
 @pytest.mark.parametrize("values", ["replicas=3", "tls.enabled=true,storage.className=fast"])
 def test_an_upgrade_of_the_released_chart_changes_nothing_immutable(released_chart, tmp_path, values):
     # With --reuse-values the new templates get the old defaults.
@@ -250,6 +252,7 @@ def deploy(api, verb, *options, chart=CHART):
     return base64.b64decode(api.objects["secrets", "shop"]["data"]["password"]).decode()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("released_chart", EARLY_CHARTS, indirect=True)
 def test_reused_values_keep_the_numbers_of_an_earlier_set(api, released_chart):
     values = "password=48210937,config.maxmemory=10737418240,config.region-arbiter-password=123456789,tls.enabled=true"
@@ -262,6 +265,7 @@ def test_reused_values_keep_the_numbers_of_an_earlier_set(api, released_chart):
     assert pod["imagePullSecrets"] == [{"name": "registry"}] and pod["containers"][0]["image"] == "quorate:0.1.0"
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("released_chart", EARLY_CHARTS, indirect=True)
 def test_an_upgrade_reports_what_the_released_chart_has_misread(api, released_chart, tmp_path):
     (tmp_path / "values.yaml").write_text("{password: 48210937, tls: {enable: true}}")

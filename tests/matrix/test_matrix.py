@@ -290,15 +290,16 @@ def check_search_commands(matrix):
                 assert (type(reply), after) == (Error, before), f"{name}: {line}: {reply}"
 
 
-@pytest.mark.parametrize(("nodes", "shards"), [(3, 1), (1, 4), pytest.param(3, 4, marks=pytest.mark.extended)])
-def test_every_path_behaves_as_the_direct_one(make_cluster, start_proxy, long, nodes, shards):  # noqa: F811
+# Over four shards every transaction takes several round trips.
+@pytest.mark.extended_except("1-1-0.05")
+@pytest.mark.parametrize(("nodes", "shards", "share"), [(1, 1, 0.05), (3, 1, 1), (1, 4, 0.1), (3, 4, 0.1)])
+def test_every_path_behaves_as_the_direct_one(make_cluster, start_proxy, long, nodes, shards, share):  # noqa: F811
     settings = [f"shards={shards}", "appendfsync=everysec", "enable-debug-command=yes", "write-timeout=60000"]
     cluster = make_cluster(settings).start(nodes)
     matrix = Matrix(cluster, start_proxy(cluster.nodes[0].port).wait_fit(cluster.nodes))
     rng = random.Random(SEED * 10 + shards)
     check_forbidden_commands(matrix, rng)
-    # Over four shards every transaction takes several round trips.
-    check_keyed_commands(matrix, rng, share=1 if long or shards == 1 else 0.1)
+    check_keyed_commands(matrix, rng, share=1 if long else share)
     check_valid_lines(matrix)
     check_limits(matrix)
     check_large_blocking_commands(matrix, rng)

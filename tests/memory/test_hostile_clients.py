@@ -158,7 +158,8 @@ def names(prefix, count, size):
 # Subscriptions.
 
 
-@pytest.mark.parametrize("command", ["SUBSCRIBE", "PSUBSCRIBE", pytest.param("SSUBSCRIBE", marks=pytest.mark.extended)])
+@pytest.mark.extended_except("SUBSCRIBE")
+@pytest.mark.parametrize("command", ["SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE"])
 def test_a_flood_of_subscriptions_by_one_client(cluster, attack, long, command):
     count, size = (1_200_000, 100) if long else (40_000, 8_000)
     commands = ([command, *names(f"{start}:", 500, size)] for start in range(0, count, 500))
@@ -180,6 +181,7 @@ def test_a_flood_of_subscriptions_by_one_client(cluster, attack, long, command):
         assert int(node.info("stats")["evicted_clients"]) == 1
 
 
+@pytest.mark.extended
 def test_a_flood_of_subscriptions_by_many_clients(cluster, attack):
     with attack(REGISTERED_MAX + BASE_BYTES) as others:
         node, ended = others.attacked, []
@@ -251,6 +253,7 @@ def test_patterns_that_are_hard_to_match(cluster, attack):
 # What is told unasked.
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("what", ["SUBSCRIBE", "MONITOR"])
 def test_readers_that_do_not_read_what_they_are_told(make_cluster, figures, what):
     """No limit of their own: what waits for all of them together is bounded."""
@@ -319,6 +322,7 @@ def test_a_flood_of_watched_keys(cluster, attack):
         others.served_again()
 
 
+@pytest.mark.extended
 def test_a_watch_that_is_refused_watches_nothing(cluster, attack):
     # What is kept, and twice a command that brings two hundred megabytes.
     with attack(REGISTERED_MAX + 2 * 210 * MB + BASE_BYTES) as others:
@@ -343,6 +347,7 @@ def test_a_watch_that_is_refused_watches_nothing(cluster, attack):
         others.served_again()
 
 
+@pytest.mark.extended
 def test_a_table_of_long_keys(cluster, attack):
     node = cluster.leader()
     node.call("CONFIG", "SET", "tracking-table-max-keys", 0)
@@ -365,6 +370,7 @@ def test_a_table_of_long_keys(cluster, attack):
         others.served_again()
 
 
+@pytest.mark.extended
 def test_floods_of_prefixes(cluster, attack):
     """Not many by one, and not much by all."""
     # What is kept, and twice a command that brings a hundred megabytes: as it came, and as it is carried out.
@@ -415,6 +421,7 @@ def test_names_and_descriptions_of_clients_are_short(cluster, attack):
 # Commands.
 
 
+@pytest.mark.extended
 def test_transactions_of_a_million_commands(cluster, attack, long):
     with attack(REGISTERED_MAX + BASE_BYTES) as others:
         node = others.attacked
@@ -501,6 +508,7 @@ def test_a_flood_of_connections(make_cluster):
     cluster.assert_digests_equal()
 
 
+@pytest.mark.extended
 def test_a_flood_of_wrong_passwords(cluster, attack):
     guarded = attack(password="right")
     node = guarded.attacked

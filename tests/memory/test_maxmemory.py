@@ -91,6 +91,7 @@ def test_keys_go_and_memory_stays_below_the_limit(make_cluster, policy):
     assert node.call("DBSIZE") == left
 
 
+@pytest.mark.extended_except("volatile-lru", "volatile-ttl")
 @pytest.mark.parametrize("policy", VOLATILE)
 def test_only_keys_with_a_deadline_go(make_cluster, policy):
     node = make_cluster().start(1).nodes[0]
@@ -195,6 +196,7 @@ def test_a_used_key_outlives_thousands_of_others(make_cluster):
         assert left >= 45, (policy, left)
 
 
+@pytest.mark.extended_except("allkeys-lru")
 @pytest.mark.parametrize("policy", [*ALL, *VOLATILE])
 def test_replicas_agree_on_what_went_while_leaders_die(cluster, policy):
     """Writers on all nodes, every policy, and the leader is killed in the middle."""
@@ -312,6 +314,7 @@ SHAPES = {
 }
 
 
+@pytest.mark.extended_except("nothing", "large strings")
 @pytest.mark.parametrize("shape", SHAPES)
 def test_used_memory_is_what_the_process_holds_for_each_kind(make_cluster, figures, shape):
     node = make_cluster().start(1).nodes[0]

@@ -75,6 +75,7 @@ class Small(threading.Thread):
         self.connection.close()
 
 
+@pytest.mark.extended
 def test_huge_values_stay_within_the_budget(make_cluster, figures, long):
     value_bytes, limit = SIZES[long]
     settings = [f"queue-memory-limit={limit}", "snapshot-log-size=64gb", *TIMING]

@@ -56,6 +56,7 @@ def connect(relay, path):
     return c
 
 
+@pytest.mark.extended_except("proxy")
 @pytest.mark.parametrize("path", PATHS)
 def test_oversized_replies_slow_commands_and_clients_that_do_not_read(start, path):
     home, relay = start(path)
@@ -139,6 +140,7 @@ def test_the_console_never_copies_large_elements(start):
     assert peak(relay) - before < 50 * MB
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("path", ["proxy", "pinned proxy"])
 def test_a_pipeline_beyond_the_read_ahead_of_the_proxy_does_not_stall(make_cluster, start_proxy, path):  # noqa: F811
     home = make_cluster().start(1).nodes[0]

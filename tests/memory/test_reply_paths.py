@@ -165,7 +165,12 @@ def test_an_oversized_reply_is_refused_without_being_built(client):
     assert isinstance(reply, ErrorReply)
     assert any(text in str(reply) for text in ("more than 1 GB", "too large for a script", "more than 256 MB")), reply
     # This one is measured first too, and then built.
-    assert client.call("MGET", *[client.key] * 34) == [bytes(MB // 2)] * 34
+    for _ in range(5):
+        reply = client.call("MGET", *[client.key] * 34)
+        # A non-hosting node reconnects to a host that is silent for 3 s, and the host keeps only 16 MB of replies for it.
+        if client.path.cluster != "spread" or not (isinstance(reply, ErrorReply) and str(reply).startswith("UNKNOWN")):
+            break
+    assert reply == [bytes(MB // 2)] * 34
     if client.path.cluster != "spread":
         client.cluster.assert_digests_equal()
 
@@ -282,6 +287,7 @@ def test_a_job_and_log_replay_build_no_reply(make_cluster):
     assert peak_mb(node) < before + 150
 
 
+@pytest.mark.extended
 def test_the_check_finds_a_reply_that_is_built_first(make_cluster):
     cluster = make_cluster([*SETTINGS, "client-output-buffer-limit=normal 64mb 0 0"])
     cluster.environment["QUORATE_INJECT_BUG"] = "ReplyBuiltBeforeLimit"

@@ -20,6 +20,7 @@ SECONDS = {False: 5, True: 200}  # for each load
 WRITES_MIN = {"64 KB values": 5 * 1024}
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(not shutil.which("redis-benchmark"), reason="no redis-benchmark: run tests/install-tools")
 def test_saturating_load_causes_no_election(make_cluster, figures, long, tmp_path):
     cluster = make_cluster(SETTINGS).start(3)

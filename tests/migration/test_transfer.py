@@ -141,6 +141,7 @@ def test_an_import_goes_on_where_it_was(node, tmp_path):
     assert node.call("DBSIZE") == 35
 
 
+@pytest.mark.extended_except("redis")
 @pytest.mark.parametrize("kind", ["redis", "valkey"])
 def test_a_live_move_outlives_source_leader_and_importer(beside, cluster, long, figures, kind):
     source, leader = beside.redis(kind, "repl-diskless-sync-delay 3" if kind == "redis" else "repl-diskless-sync no"), cluster.leader()

@@ -42,6 +42,7 @@ def assert_no_markup(browser):
     assert browser.do("evaluate", "document.querySelectorAll('img, code *, pre *, dd b').length") == 0
 
 
+@pytest.mark.extended
 def test_one_node_shows_the_whole_cluster(make_cluster, browser, tmp_path):
     cluster, tls = make_cluster(["shards=4", "shard-logs=shared"]), tmp_path / "tls"
     make(tls, "init", "localhost")
@@ -104,6 +105,7 @@ def test_one_node_shows_the_whole_cluster(make_cluster, browser, tmp_path):
     browser.sees("#state", "This node does not answer")
 
 
+@pytest.mark.extended
 def test_jobs_are_retried_cancelled_and_paused(make_cluster, browser):
     node = make_cluster().start(1).nodes[0]
     queue = f"mail/&#{MARKUP}".encode() + b"\xff"
@@ -190,6 +192,7 @@ def test_each_user_sees_what_it_may(make_cluster, browser):
     browser.sees(".job button", "Retry")
 
 
+@pytest.mark.extended
 def test_a_value_is_shown_in_pages(make_cluster, browser):
     node = make_cluster().start(1).nodes[0]
     node.call("RPUSH", "list", "x" * 100_000, *(f"item{n}" for n in range(1, 150)))
@@ -205,6 +208,7 @@ def test_a_value_is_shown_in_pages(make_cluster, browser):
     browser.sees("#key", "item99")
 
 
+@pytest.mark.extended
 def test_documents_and_filters_are_found_by_type_and_shown_as_text(make_cluster, browser):
     node = make_cluster().start(1).nodes[0]
     node.call("JSON.SET", "document", "$", json.dumps({MARKUP: MARKUP, "id": 2**64 - 1}))
@@ -226,6 +230,7 @@ def test_documents_and_filters_are_found_by_type_and_shown_as_text(make_cluster,
         browser.assert_fits()
 
 
+@pytest.mark.extended
 def test_another_site_cannot_act_and_new_fields_are_shown(make_cluster, browser):
     node = make_cluster().start(1).nodes[0]
     node.call("QADD", "mail", "payload")

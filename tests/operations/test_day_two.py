@@ -44,6 +44,7 @@ class Writer(threading.Thread):
             time.sleep(0.002)
 
 
+@pytest.mark.extended
 def test_a_database_through_its_first_days(make_cluster, tmp_path, monkeypatch):
     monkeypatch.setenv("DIST_FAST", "1")
     run(REPOSITORY / "deploy" / "deb" / "build", binary(), tmp_path)

@@ -13,7 +13,9 @@ def test_the_tutorial_works_as_printed(make_cluster):
     hosts = Hosts(make_cluster(), 1)
     with hosts.resources:
         page = Runbook(PAGES / "getting-started.md", hosts, 1)
-        page.skip("cargo build", "the binary under test is built already")
+        page.skip("make cluster", "it would compile another binary")
+        page.skip("make test", "it runs this test")
+        page.skip("cargo install", "the binary under test is built already")
         page.skip("alias quorate", "the binary under test is on PATH")
         page.section("Start the first node")
         page.section("Add two nodes")

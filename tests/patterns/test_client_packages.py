@@ -16,6 +16,7 @@ def field(reply, name):
     return reply[reply.index(name.encode()) + 1]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("flavor", WORKERS)
 def test_each_job_takes_effect_once_although_a_worker_and_its_leader_are_killed(flavor, cluster, application):
     leader = cluster.leader()

@@ -28,6 +28,7 @@ GUIDES = [
 ]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("language", ["py", "mjs"])
 def test_they_do_what_they_say(language, cluster, application):
     leader = cluster.leader()
@@ -74,6 +75,7 @@ def run_snippets(guide, port, origin_port):
     assert expected and done.stdout.splitlines() == expected
 
 
+@pytest.mark.extended_except("sagas", "durable-subscriptions", "rate-limiting", "change-data-capture")
 @pytest.mark.parametrize("guide", GUIDES)
 def test_the_snippets_of_a_guide_run_as_printed(guide, make_cluster):
     # The nodes get the origin that the guide configures, on a free port.

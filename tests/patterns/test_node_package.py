@@ -86,6 +86,7 @@ def test_import_and_require_get_the_same_classes(application: Application) -> No
     run(application.directory, "node", "-e", BOTH_FORMATS)
 
 
+@pytest.mark.extended_except("node16-*")
 @pytest.mark.parametrize("module, files", [("commonjs", ["a.ts"]), ("node16", ["a.cts", "b.mts"]), ("preserve", ["a.ts"])])
 def test_strict_typescript_compiles(module: str, files: list[str], application: Application, tmp_path: Path) -> None:
     (tmp_path / "node_modules").symlink_to(application.directory / "node_modules")

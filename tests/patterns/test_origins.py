@@ -240,6 +240,7 @@ def test_the_newest_value_arrives_whoever_dies(make_cluster, source, long, figur
     eventually(lambda: cluster.leader().call("QINFO", "origin:user:")[1] == 0, f"nothing is left of {left}")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("writes", ["", "write=behind"])
 def test_nobody_reads_what_is_older_than_a_write(make_cluster, source, long, writes):
     """Writers tell the source and delete the key, or leave both to the node. Keys expire all the time, and the leader dies."""

@@ -5,6 +5,7 @@ import subprocess
 import sys
 import time
 
+import pytest
 from cluster import eventually
 
 WORKER = """
@@ -23,6 +24,7 @@ while True:
 """
 
 
+@pytest.mark.extended
 def test_each_job_takes_effect_once_whoever_dies(cluster, long, figures):
     ports = [str(node.port) for node in cluster.nodes]
     start = [sys.executable, "-c", WORKER, *ports]

@@ -238,6 +238,7 @@ def test_commands_that_a_node_answers_itself_are_not_numbered(db, relay):
     assert b"ONCE" not in relay.requests
 
 
+@pytest.mark.extended_except("auto-pipelining")
 @pytest.mark.parametrize("pipelining", ["plain", "auto-pipelining"])
 def test_ioredis(node, node_packages, tmp_path, pipelining):
     beside_ioredis(tmp_path, node_packages)

@@ -31,6 +31,7 @@ def long_value(n):
     return f"{n}:" + "x" * 1500
 
 
+@pytest.mark.extended_except("snapshots")
 @pytest.mark.parametrize("settings", SETTINGS)
 def test_kill_of_all_nodes_loses_nothing(make_cluster, settings, figures, long):
     cluster = make_cluster(SETTINGS[settings]).start(3)

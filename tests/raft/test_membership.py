@@ -73,6 +73,7 @@ def test_a_reader_never_votes(make_cluster):
     assert cluster.nodes[2].call("GET", "k") == b"v"
 
 
+@pytest.mark.extended
 @pytest.mark.slow_elections
 def test_failover_on_request_is_without_errors(cluster, figures):
     with Load(cluster.nodes) as load:

@@ -47,6 +47,7 @@ def test_votes_spread_over_zones_and_a_silent_voter_is_replaced_in_its_own(make_
     load.assert_kept(cluster.node(5))
 
 
+@pytest.mark.extended
 def test_a_cluster_changes_all_of_its_machines_without_a_failed_write(make_cluster):
     cluster = make_cluster(["shards=2", "write-timeout=30000"]).start(6)
     node = cluster.node(6)

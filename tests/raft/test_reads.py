@@ -3,6 +3,7 @@
 import threading
 import time
 
+import pytest
 from cluster import SHARDS, eventually
 from resp_client import ErrorReply
 
@@ -161,6 +162,7 @@ def test_readonly_reads_are_answered_without_a_majority_and_others_are_not(clust
     assert eventually(lambda: follower.call("GET", "k"), "a majority answers") == b"v", "NOQUORUM means not applied"
 
 
+@pytest.mark.extended
 def test_a_key_seen_expired_never_comes_back(cluster, figures, long):
     seen_expired = 0
     for round in range(10 if long else 2):

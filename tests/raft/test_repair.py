@@ -222,6 +222,7 @@ def writing(nodes):
             writer.result()
 
 
+@pytest.mark.extended
 def test_any_flipped_byte_is_repaired_under_load(make_cluster, long, figures):
     cluster = make_cluster([*SMALL_LOG, "snapshot-log-size=2mb"])
     cluster.start(3)

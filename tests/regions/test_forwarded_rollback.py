@@ -48,6 +48,7 @@ def test_wait_does_not_confirm_a_write_that_its_home_has_lost(regions):
         assert plain.pipeline([("SET", "home:a", 2), WAIT]) == ["OK", 1]
 
 
+@pytest.mark.extended
 def test_the_number_of_a_changeset_alone_would_confirm_a_lost_write(regions):
     east, west, relay = regions
     west.terminate()

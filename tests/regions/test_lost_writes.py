@@ -62,6 +62,7 @@ def take_over(lost, standby, name):
     lost.restart()
 
 
+@pytest.mark.extended_except("replay")
 @pytest.mark.parametrize("send", [replay, pipe])
 def test_the_file_and_the_copy_bring_back_what_clients_were_told(make_cluster, send):
     (east,), (west,) = start_regions(make_cluster(), 1)

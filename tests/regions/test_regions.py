@@ -166,6 +166,7 @@ def test_an_existing_cluster_gets_a_standby_and_refuses_mistakes(make_cluster):
     assert list(regions(east)) == ["east"]
 
 
+@pytest.mark.extended
 @pytest.mark.shared_log
 def test_the_demo_accounts_for_every_write():
     code, text = run("demo", "--regions", 2)

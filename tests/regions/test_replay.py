@@ -30,6 +30,7 @@ def numbers(node):
     return [int(element) for element in node.call("LRANGE", "numbers", 0, -1)]
 
 
+@pytest.mark.extended_except("separate")
 @pytest.mark.parametrize("logs", ["shared", "separate"])
 def test_killed_and_concurrent_replays_apply_each_write_once(make_cluster, tmp_path, logs):
     cluster = make_cluster(["shards=2", f"shard-logs={logs}"]).start(3)

@@ -165,6 +165,7 @@ def test_long_queries_block_no_other_client_and_end_with_their_own(node):
         client.close()
 
 
+@pytest.mark.extended
 def test_write_timeout_limits_waiting_and_the_searches_of_a_transaction(make_cluster):
     node = make_cluster(["search-timeout=0"]).start(1).nodes[0]
     reset(node, [1])

@@ -175,6 +175,7 @@ def test_results_evict_nothing(full):
     eventually(lambda: memory(full, "queries") < 100_000, "the memory is released")
 
 
+@pytest.mark.extended_except("queries")
 @pytest.mark.parametrize("owner", ["backlog", "queries"])
 def test_old_values_that_a_query_keeps_evict_nothing(full, owner):
     patterns = "|".join(f"w'*{'a?' * 20}b{n}*'" for n in range(1000))
@@ -228,6 +229,7 @@ def test_backfill_pauses_above_maxmemory(make_cluster):
     assert found(node) == list(range(200))
 
 
+@pytest.mark.extended
 def test_a_bulk_load_is_refused_before_its_index_exceeds_the_margin(make_cluster):
     node = make_cluster(["shards=1", "maxmemory=20mb", "write-timeout=120000"]).start(1).nodes[0]
     node.call("FT.CREATE", "index", "PREFIX", 1, "d:", "SCHEMA", "text", "TEXT", "NOSTEM")
@@ -244,6 +246,7 @@ def test_a_bulk_load_is_refused_before_its_index_exceeds_the_margin(make_cluster
     assert found(node) == stored(node)
 
 
+@pytest.mark.extended_except("volatile-lru-1-", "overwrite-4-")
 @pytest.mark.parametrize(
     ("case", "shards", "bug"),
     [("volatile-lru", 1, ""), ("overwrite", 1, "WritesOutrunIndex"), *((case, shards, "") for case in ("allkeys-lru", "overwrite") for shards in (1, 4))],

@@ -183,6 +183,7 @@ def test_strangers_are_sent_away_whatever_they_send(cluster):
         assert node.log().count("rejected a connection to the cluster bus") <= 6, "not a line for each"
 
 
+@pytest.mark.extended
 def test_a_flood_of_strangers_holds_no_write_up(cluster):
     stop = threading.Event()
 

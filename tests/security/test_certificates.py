@@ -210,6 +210,7 @@ def test_a_failover_is_announced_with_the_ports_that_the_client_uses(three, pki)
             assert listener.call("PING") == [b"pong", b""]
 
 
+@pytest.mark.extended
 def test_a_member_that_is_refused_says_why(three, pki):
     member = three.others(three.leader())[0]
     other, args = three.others(member)[0], member.args

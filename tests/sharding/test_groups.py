@@ -51,6 +51,7 @@ def losable(cluster):
     return log, lost, cluster.others(*lost)
 
 
+@pytest.mark.extended
 def test_a_second_group_takes_half_of_the_shards_under_load(make_cluster):
     cluster = make_cluster(["shards=6", "write-timeout=30000"]).start(3)
     node = cluster.nodes[0]
@@ -98,6 +99,7 @@ def test_a_group_continues_from_its_last_copy(six):
     assert node.call("QUORATE", "RECOVER", "ACCEPT-LOSS", *ids, timeout=90) == []
 
 
+@pytest.mark.extended
 def test_a_leader_that_has_just_lost_its_majority_is_recovered(six):
     log, _, _ = losable(six)
     row = next(row for row in rows(six.nodes[0]) if row["log"] == log)
@@ -131,6 +133,7 @@ def keys_outside(node, log):
     return sorted(key.encode() for key, shard in zip(KEYS, shards) if logs[shard] != log)
 
 
+@pytest.mark.extended
 def test_the_directories_of_one_group_make_a_new_cluster_without_the_other(six, make_cluster):
     first = six.nodes[0]
     shards = json.loads(quorate("status", "--addr", f"127.0.0.1:{first.port}", "--json"))["shards"]
@@ -201,6 +204,7 @@ def pipe(node, commands):
     return (done.stdout + done.stderr).decode()
 
 
+@pytest.mark.extended
 def test_a_backup_is_restored_one_log_at_a_time_and_loaded_into_groups(six, make_cluster, tmp_path):
     node, stop = six.nodes[0], threading.Event()
     node.call("ACL", "SETUSER", "app", "on", ">secret", "~*", "+@all")

@@ -173,6 +173,7 @@ process.stdin.on("end", () => (goesOn = false)).resume();
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("redirect", ["no", "yes"])
 def test_cluster_clients_see_no_error_while_it_grows_and_shrinks(make_cluster, redirect):
     cluster = make_cluster(["shards=1", "write-timeout=30000"]).start(3)

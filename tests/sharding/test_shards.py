@@ -49,6 +49,7 @@ def test_shards_are_told_of_and_their_leaders_are_spread(sharded):
     assert text.count("shard ") == 4 and "leads, slots" in text
 
 
+@pytest.mark.extended
 def test_money_moves_between_shards_while_nodes_die(sharded):
     with sharded.nodes[0].connect() as connection:
         connection.call("MSET", *(word for key in KEYS for word in (key, "100")))
@@ -321,6 +322,7 @@ def test_pipelines_that_need_order_only_by_slot_get_their_replies_in_order(shard
         assert connection.pipeline([("GET", key) for key in KEYS]) == [f"39{key}".encode() for key in KEYS]
 
 
+@pytest.mark.extended
 @pytest.mark.slow_elections
 def test_a_watch_holds_while_others_keep_holding_all_shards(make_cluster):
     nodes = make_cluster(["shards=2", "write-timeout=60000"]).start(3).nodes

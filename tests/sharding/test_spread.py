@@ -100,6 +100,7 @@ def test_a_backup_has_the_shards_that_its_node_lacks(spread, make_cluster, tmp_p
     assert restored.call("MGET", *keys) == [key.encode() * 1000 for key in keys]
 
 
+@pytest.mark.extended
 def test_shards_follow_the_machines_from_three_to_six_and_back_without_a_failed_write(make_cluster):
     cluster = make_cluster([*SETTINGS[1:], "shards=3"]).start(3)
     node = cluster.nodes[0]
@@ -143,6 +144,7 @@ def test_a_voter_that_dies_before_it_has_all_shards_again_can_be_removed(make_cl
     assert node.call("DBSIZE") == 50
 
 
+@pytest.mark.extended
 @pytest.mark.slow_elections
 def test_a_drain_says_which_copy_finds_no_room(make_cluster):
     cluster = make_cluster([*SETTINGS[1:], "shards=3", "replication-factor=1"]).start(2)

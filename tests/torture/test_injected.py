@@ -22,7 +22,7 @@ def test_no_build_of_the_program_has_the_features_of_tests(choice):
 @pytest.mark.extended
 def test_a_release_build_has_no_injected_bugs(make_cluster, monkeypatch):
     program = Path(binary())
-    if program.parent.name != "release":
+    if program.parent.name not in ("release", "optimized"):
         pytest.skip(f"{program} is no release build")
     content = program.read_bytes()
     assert b"QUORATE_PARENT_PID" in content, "names of variables can be found in it"

@@ -66,6 +66,7 @@ def test_all_faults_and_every_promise_is_kept(tmp_path, figures):
     shutil.rmtree(tmp_path / "run")
 
 
+@pytest.mark.extended
 def test_transactions_over_shards_keep_every_promise(tmp_path):
     code, report = result(torture(tmp_path / "run", "--seconds", "10", "--seed", "3", "--shards", "4", "--set", "shard-logs=separate", "--network", "proxy"))
     assert (code, report["shards"], broken(report)) == (0, 4, set()), report["verdicts"]
@@ -73,6 +74,7 @@ def test_transactions_over_shards_keep_every_promise(tmp_path):
     shutil.rmtree(tmp_path / "run")
 
 
+@pytest.mark.extended
 def test_a_lost_majority_of_a_group_is_recovered_without_a_lost_write(tmp_path):
     groups = [word for pair in ("shard-placement=spread", "shard-groups=2", "replication-factor=3") for word in ("--set", pair)]
     args = ["--seconds", "8", "--seed", "1", "--nodes", "6", "--shards", "4", "--clients", "6", "--faults", "majority-loss,move"]
@@ -82,6 +84,7 @@ def test_a_lost_majority_of_a_group_is_recovered_without_a_lost_write(tmp_path):
     shutil.rmtree(tmp_path / "run")
 
 
+@pytest.mark.extended
 def test_writes_that_vanish_are_noticed(tmp_path):
     """Somebody deletes everything behind its back, which looks as if acknowledged writes were lost."""
     process = torture(tmp_path / "run", "--seconds", "8", "--faults", "transfer", "--seed", "2", "--network", "proxy")
@@ -139,6 +142,7 @@ def test_what_cannot_be_done_is_refused_at_once(tmp_path):
         assert done.returncode != 0 and reason in done.stderr, (args, done.stderr)
 
 
+@pytest.mark.extended
 @pytest.mark.shared_log
 def test_two_regions_keep_their_promises(tmp_path):
     code, report = result(torture(tmp_path / "run", "--regions", "2", "--seconds", "15", "--clients", "12", "--seed", "1"))
@@ -163,6 +167,7 @@ def test_an_arbiter_needs_two_regions(tmp_path):
     assert "--arbiter needs --regions 2" in process.communicate(timeout=60)[1] and process.returncode != 0
 
 
+@pytest.mark.extended
 @pytest.mark.shared_log
 def test_three_active_regions_keep_their_promises(tmp_path):
     code, report = result(torture(tmp_path / "run", "--regions", "3", "--nodes", "1", "--seconds", "10", "--clients", "9", "--seed", "1"))

@@ -13,6 +13,8 @@ from test_torture import broken, result, torture
 
 NAMESPACES = ["--network", "namespaces"]
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture(autouse=True)
 def possible():

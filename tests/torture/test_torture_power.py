@@ -66,6 +66,7 @@ def test_a_power_loss_loses_nothing_and_without_fsync_it_does(tmp_path, figures)
         shutil.rmtree(tmp_path / name)
 
 
+@pytest.mark.extended
 @needs_disks
 def test_full_and_damaged_disks_break_no_promise(tmp_path, figures):
     args = ["--seconds", "20", "--faults", "disk-full,damage", "--seed", "6"]
@@ -80,6 +81,7 @@ def test_full_and_damaged_disks_break_no_promise(tmp_path, figures):
     shutil.rmtree(tmp_path / "run")
 
 
+@pytest.mark.extended
 @needs_disks
 @pytest.mark.parametrize("end", [signal.SIGINT, signal.SIGKILL])
 def test_nothing_stays_mounted_however_it_ends(tmp_path, end):
@@ -98,6 +100,7 @@ def test_nothing_stays_mounted_however_it_ends(tmp_path, end):
     shutil.rmtree(tmp_path / "run")
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can become another user")
 def test_without_root_they_are_left_out_and_the_report_says_why():
     def attack(*args):

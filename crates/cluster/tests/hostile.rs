@@ -24,6 +24,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
+    #[ignore = "extended"]
     fn any_value_of_every_parameter(value in any_value()) {
         // One configuration gets all refused values, so that it is compared only once.
         let refusing = Config::default();

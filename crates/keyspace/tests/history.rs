@@ -40,7 +40,17 @@ fn trim(replica: &mut Replica, until_ms: u64) {
 
 #[test]
 fn every_moment_reads_as_it_was() {
-    for seed in 0..3 {
+    read_past_moments(&[0]);
+}
+
+#[test]
+#[ignore = "extended"]
+fn every_moment_reads_as_it_was_with_more_seeds() {
+    read_past_moments(&[1, 2]);
+}
+
+fn read_past_moments(seeds: &[u64]) {
+    for &seed in seeds {
         let (mut replica, mut plain, mut lines) =
             (with_history(UNLIMITED), Replica::new(1), Lines::new(seed));
         let mut moments = Vec::new();

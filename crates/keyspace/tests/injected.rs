@@ -1,6 +1,6 @@
 //! Bugs that are injected one at a time, and the tests that catch them. `tests/injected_bugs.py` lists them.
 //!
-//! Run them with `make unit FILTER=injected::`.
+//! Run them with `make unit-extended FILTER=injected::`.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -233,6 +233,7 @@ fn run(test: Test, seed: u64, bug: Option<Bug>) -> Vec<String> {
 }
 
 #[test]
+#[ignore = "extended"]
 #[allow(clippy::print_stdout, reason = "reports how each bug was detected")]
 fn each_bug_of_transactions_over_shards_is_caught() {
     for &(bug, test) in BUGS {

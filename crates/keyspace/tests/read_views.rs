@@ -160,7 +160,17 @@ pub(crate) fn check(keyspace: &Keyspace, view: &ReadView, copy: &Keyspace, lines
 
 #[test]
 fn a_view_reads_its_moment_whatever_is_written_later() {
-    for seed in 0..3 {
+    read_views(&[0]);
+}
+
+#[test]
+#[ignore = "extended"]
+fn a_view_reads_its_moment_whatever_is_written_later_with_more_seeds() {
+    read_views(&[1, 2]);
+}
+
+fn read_views(seeds: &[u64]) {
+    for &seed in seeds {
         let (mut replica, mut plain, mut lines) = (Replica::new(1), Replica::new(1), Lines::new(seed));
         let mut views = Vec::new();
         for step in 0..2400 {

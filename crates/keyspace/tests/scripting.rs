@@ -258,6 +258,7 @@ fn memory_and_steps_are_the_same_whatever_an_interpreter_has_run() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn a_script_that_outgrows_the_shared_interpreter_calls_no_command_twice() {
     let (mut used, mut fresh) = used_and_fresh(700);
     let large = "local t = {} for i = 1, 700 do t[i] = string.rep('x', 100000) .. i if i % 7 == 0 then redis.call('rpush', 'l', i, math.random(1000)) end end \

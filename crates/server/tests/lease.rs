@@ -372,6 +372,7 @@ fn a_voter_that_restarts_within_the_lease_makes_no_read_stale() {
 
 /// Shows that the race above detects a node without the guard.
 #[test]
+#[ignore = "extended"]
 fn without_the_guard_a_read_is_stale() {
     if !quorate_inject::BY_ENVIRONMENT {
         eprintln!(

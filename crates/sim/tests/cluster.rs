@@ -96,15 +96,16 @@ fn same_seed_same_history() {
     assert!(other.trace_digest != first.trace_digest && other.history != first.history);
 }
 
-/// Even seeds; the odd ones are a test of their own, so that two cores share the work.
+/// Every fifth seed. The others are an extended test.
 #[test]
 fn no_lost_ack() {
-    simulate_seeds(15, |seed| Plan::everything(2 * seed));
+    simulate_seeds(6, |seed| Plan::everything(5 * seed));
 }
 
 #[test]
-fn no_lost_ack_odd() {
-    simulate_seeds(15, |seed| Plan::everything(2 * seed + 1));
+#[ignore = "extended"]
+fn no_lost_ack_with_the_other_seeds() {
+    simulate_seeds(24, |seed| Plan::everything(seed + seed / 4 + 1));
 }
 
 /// Short and long simulation runs on 1 to 7 nodes. `make sim` and `make storms` execute many more of these.
@@ -132,6 +133,7 @@ fn searches_see_every_acknowledged_write() {
 
 /// The workload's commands succeed and find data for each type. Checking only errors and empty replies would prove little.
 #[test]
+#[ignore = "extended"]
 fn simulation_runs_reach_every_type() {
     let report =
         crate::simulation::run(Plan { faults: Vec::new(), duration: 8 * SECOND, ..Plan::everything(0) });
@@ -187,16 +189,19 @@ fn a_command_that_meets_another_lock_has_no_new_timeout() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn no_promise_is_broken_odd() {
     simulate_seeds(6, |seed| Plan::drawn(2 * seed + 1));
 }
 
 #[test]
+#[ignore = "extended"]
 fn no_lost_ack_with_five_nodes() {
     simulate_seeds(3, |seed| Plan { nodes: 5, ..Plan::everything(seed) });
 }
 
 #[test]
+#[ignore = "extended"]
 fn registers_are_linearizable() {
     simulate_seeds(6, |seed| Plan {
         faults: LEASES.to_vec(),

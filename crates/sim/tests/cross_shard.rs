@@ -126,16 +126,19 @@ fn coordinator_leaders_may_die_at_each_step() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn leaders_of_other_shards_may_die_at_each_step() {
     disturb(3, Fault::Killed, MSET);
 }
 
 #[test]
+#[ignore = "extended"]
 fn gateways_may_pause_at_each_step() {
     disturb(1, Fault::Paused, MULTI);
 }
 
 #[test]
+#[ignore = "extended"]
 fn leaders_may_stand_still_at_each_step() {
     disturb(2, Fault::Paused, MSET);
     disturb(3, Fault::Paused, MSET);

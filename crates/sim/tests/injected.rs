@@ -1,7 +1,7 @@
 //! Validates the checkers with bugs that are injected one at a time. `tests/injected_bugs.py` lists them.
 //!
 //! Each scenario is a minimal trigger for one bug. It runs with the bug until a checker catches it, for a few seeds at most. The same seeds
-//! must pass without the bug.
+//! must pass without the bug. `make test` runs only the seed that catches the bug, without the bug. `make test-extended` runs the rest.
 
 mod active_regions;
 mod backups;
@@ -40,6 +40,7 @@ mod timelines;
 mod upgrades;
 mod witnesses;
 
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use quorate_inject::{Bug, inject};
@@ -65,13 +66,43 @@ fn run(scenario: fn(u64) -> Vec<Violation>, bug: Option<Bug>, seed: u64) -> Vec<
     })
 }
 
-/// Runs each scenario until its bug is caught; then the same seeds without it. QUORATE_INJECTED chooses bugs by name.
+/// QUORATE_INJECTED chooses bugs by name.
+fn chosen(scenarios: &[Scenario]) -> impl Iterator<Item = &Scenario> {
+    let name = std::env::var("QUORATE_INJECTED").unwrap_or_default();
+    scenarios.iter().filter(move |(bug, ..)| format!("{bug:?}").contains(&name))
+}
+
+/// The first seed with which the scenario of a bug catches it. [`prove`] fails if a seed is out of date.
+fn catching_seed(bug: Bug) -> u64 {
+    match bug {
+        Bug::ReusedIdentity | Bug::TruncatedSuffixReturns => 1,
+        Bug::CachesOutliveSnapshot | Bug::CommitRecordNotSynced | Bug::SkipFsync => 2,
+        Bug::TruncateCommitted => 3,
+        Bug::FoundSnapshotNotSynced => 4,
+        Bug::IgnoreFailedFsync => 5,
+        _ => 0,
+    }
+}
+
+/// Runs each scenario without a bug, with the seed that would catch the bug. Several bugs can share a run.
+fn pass(scenarios: &[Scenario]) {
+    log_if_asked();
+    let mut seen = BTreeSet::new();
+    for (bug, scenario, _) in chosen(scenarios) {
+        let seed = catching_seed(*bug);
+        if seen.insert((*scenario as usize, seed)) {
+            let violations = run(*scenario, None, seed);
+            assert!(violations.is_empty(), "without {bug:?}, seed {seed}: {violations:#?}");
+        }
+    }
+}
+
+/// Runs each scenario until its bug is caught; then, without the bug, those of the same seeds that [`pass`] does not run.
 #[allow(clippy::print_stdout, reason = "reports how each bug was detected")]
 fn prove(scenarios: &[Scenario], caught_by: impl Fn(Bug) -> Promise) {
     log_if_asked();
-    let chosen = std::env::var("QUORATE_INJECTED").unwrap_or_default();
     let mut wrong = Vec::new();
-    for (bug, scenario, seeds) in scenarios.iter().filter(|(bug, ..)| format!("{bug:?}").contains(&chosen)) {
+    for (bug, scenario, seeds) in chosen(scenarios) {
         let expected = caught_by(*bug);
         let mut found = Vec::new();
         let mut needed = 0;
@@ -87,8 +118,10 @@ fn prove(scenarios: &[Scenario], caught_by: impl Fn(Bug) -> Promise) {
         println!("| `{bug:?}` | {} | {needed} |", names.join(", "));
         if found.iter().all(|violation| violation.promise != expected) {
             wrong.push(format!("{bug:?}: {expected} was not seen in {seeds} seeds, but {found:#?}"));
+        } else if needed - 1 != catching_seed(*bug) {
+            wrong.push(format!("catching_seed needs: Bug::{bug:?} => {},", needed - 1));
         }
-        for seed in 0..needed {
+        for seed in 0..needed - 1 {
             let violations = run(*scenario, None, seed);
             if !violations.is_empty() {
                 wrong.push(format!("without {bug:?}, seed {seed}: {violations:#?}"));
@@ -98,40 +131,49 @@ fn prove(scenarios: &[Scenario], caught_by: impl Fn(Bug) -> Promise) {
     assert!(wrong.is_empty(), "{}", wrong.join("\n\n"));
 }
 
-#[test]
-fn bugs_of_leases_and_votes_are_caught() {
-    prove(leases::SCENARIOS, |bug| match bug {
+/// Defines both tests of each subject, from its scenarios and the promise that each bug breaks.
+macro_rules! subjects {
+    ($($subject:ident: $scenarios:expr, $caught_by:expr;)*) => {
+        mod scenarios_pass {
+            use super::*;
+            $(
+                #[test]
+                fn $subject() {
+                    pass($scenarios);
+                }
+            )*
+        }
+
+        mod bugs_are_caught {
+            use super::*;
+            $(
+                #[test]
+                #[ignore = "extended"]
+                fn $subject() {
+                    prove($scenarios, $caught_by);
+                }
+            )*
+        }
+    };
+}
+
+subjects! {
+    leases: leases::SCENARIOS, |bug| match bug {
         Bug::ForgetVote => Promise::OneLeader,
         _ => Promise::Linearizable,
-    });
-}
-
-#[test]
-fn bugs_of_searches_are_caught() {
-    prove(search::SCENARIOS, |_| Promise::Linearizable);
-}
-
-#[test]
-fn bugs_of_region_repair_are_caught() {
-    prove(region_repair::SCENARIOS, |bug| match bug {
+    };
+    search: search::SCENARIOS, |_| Promise::Linearizable;
+    region_repair: region_repair::SCENARIOS, |bug| match bug {
         Bug::RewindKeepsNoCopy => Promise::HonestRpo,
         _ => Promise::Heals,
-    });
-}
-
-#[test]
-fn bugs_of_disks_are_caught() {
-    prove(disks::SCENARIOS, |bug| match bug {
+    };
+    disks: disks::SCENARIOS, |bug| match bug {
         Bug::IgnoreChecksum => Promise::EqualDigests,
         Bug::ReplyBeforeApply => Promise::SessionReads,
         Bug::SyncCoversLaterWrites => Promise::Heals,
         _ => Promise::NoLostAck,
-    });
-}
-
-#[test]
-fn bugs_of_transactions_over_shards_are_caught() {
-    prove(cross_shard::SCENARIOS, |bug| match bug {
+    };
+    cross_shard: cross_shard::SCENARIOS, |bug| match bug {
         Bug::NewShardWithoutUsers | Bug::SharedStateInOneShard => Promise::Users,
         Bug::WaitsWhileHolding => Promise::Heals,
         Bug::TimeoutForEachStep => Promise::HonestErrors,
@@ -141,71 +183,35 @@ fn bugs_of_transactions_over_shards_are_caught() {
         Bug::HistoryUsesParticipantTime | Bug::SnapshotIgnoresPreparedLocks => Promise::AsOf,
         Bug::PublishedByEachShard => Promise::Messages,
         _ => Promise::Linearizable,
-    });
-}
-
-#[test]
-fn bugs_of_moves_and_placement_are_caught() {
-    prove(migration::SCENARIOS, |bug| match bug {
+    };
+    migration: migration::SCENARIOS, |bug| match bug {
         Bug::MovedKeyStays => Promise::Linearizable,
         Bug::ReturnedKeyReadLocally => Promise::SessionReads,
         _ => Promise::Heals,
-    });
-}
-
-#[test]
-fn bugs_of_shards_in_one_log_are_caught() {
-    prove(shared_log::SCENARIOS, |bug| match bug {
+    };
+    shared_log: shared_log::SCENARIOS, |bug| match bug {
         Bug::AdvertisedReplicaReadsLocally => Promise::Linearizable,
         Bug::ShardTableUpdateLost => Promise::NoLostAck,
         _ => Promise::Heals,
-    });
-}
-
-#[test]
-fn bugs_of_io_threads_are_caught() {
-    prove(io_threads::SCENARIOS, |bug| {
+    };
+    io_threads: io_threads::SCENARIOS, |bug| {
         if bug == Bug::ReturnedWritesRepeat { Promise::ExactlyOnce } else { Promise::Linearizable }
-    });
-}
-
-#[test]
-fn bugs_of_missing_files_are_caught() {
-    prove(missing_files::SCENARIOS, |bug| match bug {
+    };
+    missing_files: missing_files::SCENARIOS, |bug| match bug {
         Bug::LostTailIsTrusted => Promise::NoLostAck,
         _ => Promise::Heals,
-    });
-}
-
-#[test]
-fn bugs_of_repair_are_caught() {
-    prove(repair::SCENARIOS, |bug| match bug {
+    };
+    repair: repair::SCENARIOS, |bug| match bug {
         Bug::DivergedReplicaServes => Promise::NoSilentCorruption,
         Bug::DiscardWithoutLeader | Bug::DiscardedLogIsTrusted => Promise::NoLostAck,
         _ => Promise::Heals,
-    });
-}
-
-#[test]
-fn bugs_of_non_hosting_nodes_are_caught() {
-    prove(non_hosting::SCENARIOS, |bug| {
+    };
+    non_hosting: non_hosting::SCENARIOS, |bug| {
         if bug == Bug::NonHostingGetsNoEvents { Promise::Messages } else { Promise::Heals }
-    });
-}
-
-#[test]
-fn bugs_of_recoveries_with_witnesses_are_caught() {
-    prove(witnesses::SCENARIOS, |_| Promise::Heals);
-}
-
-#[test]
-fn bugs_of_lost_groups_are_caught() {
-    prove(lost_group::SCENARIOS, |_| Promise::Heals);
-}
-
-#[test]
-fn bugs_of_groups_and_forced_recovery_are_caught() {
-    prove(scale_out::SCENARIOS, |bug| match bug {
+    };
+    witnesses: witnesses::SCENARIOS, |_| Promise::Heals;
+    lost_group: lost_group::SCENARIOS, |_| Promise::Heals;
+    scale_out: scale_out::SCENARIOS, |bug| match bug {
         Bug::ForwardedReadSkipsReadIndex
         | Bug::ForwardedReadIgnoresLock
         | Bug::ReadOnlyRequestIgnoresLock => Promise::Linearizable,
@@ -216,12 +222,8 @@ fn bugs_of_groups_and_forced_recovery_are_caught() {
         Bug::StalledLogStopsMessages | Bug::LocalReadBehindMessage => Promise::Messages,
         Bug::RecoveryTakesAnyCopy => Promise::NoLostAck,
         _ => Promise::Heals,
-    });
-}
-
-#[test]
-fn bugs_of_regions_are_caught() {
-    prove(regions::SCENARIOS, |bug| match bug {
+    };
+    regions: regions::SCENARIOS, |bug| match bug {
         Bug::TakeoverReusesTokens | Bug::TakeoverLeavesLinkOpen | Bug::RegionLeaseIgnored => {
             Promise::OneWriter
         }
@@ -229,136 +231,60 @@ fn bugs_of_regions_are_caught() {
         Bug::FencedRegionElects => Promise::OneWriter,
         Bug::BacklogPurged => Promise::Heals,
         _ => Promise::HonestRpo,
-    });
-}
-
-#[test]
-fn bugs_of_timelines_are_caught() {
-    prove(timelines::SCENARIOS, |bug| match bug {
+    };
+    timelines: timelines::SCENARIOS, |bug| match bug {
         Bug::TakeoverTrustsLocalMembers => Promise::HonestRpo,
         Bug::TakeoverTrustsLocalRole => Promise::TokensGrow,
         _ => Promise::OneWriter,
-    });
-}
-
-#[test]
-fn bugs_of_proxies_are_caught() {
-    prove(proxies::SCENARIOS, |bug| {
+    };
+    proxies: proxies::SCENARIOS, |bug| {
         if bug == Bug::ProxyRepeatsWrites { Promise::ExactlyOnce } else { Promise::SessionReads }
-    });
-}
-
-#[test]
-fn bugs_of_backups_are_caught() {
-    prove(backups::SCENARIOS, |_| Promise::NoLostAck);
-}
-
-#[test]
-fn bugs_of_clocks_are_caught() {
-    prove(clocks::SCENARIOS, |_| Promise::RightTime);
-}
-
-#[test]
-fn bugs_of_locks_are_caught() {
-    prove(locks::SCENARIOS, |bug| match bug {
+    };
+    backups: backups::SCENARIOS, |_| Promise::NoLostAck;
+    clocks: clocks::SCENARIOS, |_| Promise::RightTime;
+    locks: locks::SCENARIOS, |bug| match bug {
         Bug::RetryCountsTwice | Bug::OutageRedeliversJobs => Promise::ExactlyOnce,
         Bug::JobNotRedelivered => Promise::NoLostAck,
         Bug::JobRunsAsWrongUser => Promise::Users,
         _ => Promise::Linearizable,
-    });
-}
-
-#[test]
-fn bugs_of_noted_changes_are_caught() {
-    prove(change_capture::SCENARIOS, |_| Promise::NoLostAck);
-}
-
-#[test]
-fn bugs_of_queues_caches_and_topics_are_caught() {
-    prove(patterns::SCENARIOS, |_| Promise::Claims);
-}
-
-#[test]
-fn bugs_of_distances_are_caught() {
-    prove(high_latency::SCENARIOS, |_| Promise::Heals);
-}
-
-#[test]
-fn bugs_of_logs_and_snapshots_are_caught() {
-    prove(logs::SCENARIOS, |_| Promise::Heals);
-}
-
-#[test]
-fn bugs_of_the_groups_of_shards_are_caught() {
-    prove(groups::SCENARIOS, |bug| match bug {
+    };
+    change_capture: change_capture::SCENARIOS, |_| Promise::NoLostAck;
+    patterns: patterns::SCENARIOS, |_| Promise::Claims;
+    high_latency: high_latency::SCENARIOS, |_| Promise::Heals;
+    logs: logs::SCENARIOS, |_| Promise::Heals;
+    groups: groups::SCENARIOS, |bug| match bug {
         Bug::OnlyFirstLogIsChecked => Promise::NoLostAck,
         _ => Promise::Heals,
-    });
-}
-
-#[test]
-fn bugs_of_data_dirs_are_caught() {
-    prove(dirs::SCENARIOS, |bug| match bug {
+    };
+    dirs: dirs::SCENARIOS, |bug| match bug {
         Bug::CopyTakesOver => Promise::Heals,
         _ => Promise::Linearizable,
-    });
-}
-
-#[test]
-fn bugs_of_batches_are_caught() {
-    prove(batches::SCENARIOS, |bug| match bug {
+    };
+    batches: batches::SCENARIOS, |bug| match bug {
         Bug::ReadOutOfOrder => Promise::ProgramOrder,
         Bug::ApplyTwiceAfterSnapshot => Promise::ExactlyOnce,
         Bug::RandomPickByLayout | Bug::OrderByHistory => Promise::EqualDigests,
         Bug::ExpiryOutsideTheLog => Promise::ExpiryStays,
         _ => Promise::HonestErrors,
-    });
-}
-
-#[test]
-fn clients_leave_a_node_without_a_quorum() {
-    prove(isolation::SCENARIOS, |_| Promise::AccurateHealth);
-}
-
-#[test]
-fn bugs_of_what_nodes_say_of_themselves_are_caught() {
-    prove(health::SCENARIOS, |_| Promise::AccurateHealth);
-}
-
-#[test]
-fn bugs_of_commands_that_wait_are_caught() {
-    prove(blocking::SCENARIOS, |_| Promise::NoLostAck);
-}
-
-#[test]
-fn bugs_of_upgrades_are_caught() {
-    prove(upgrades::SCENARIOS, |_| Promise::Heals);
-}
-
-#[test]
-fn bugs_of_pushes_are_caught() {
-    prove(subscribers::SCENARIOS, |bug| match bug {
+    };
+    isolation: isolation::SCENARIOS, |_| Promise::AccurateHealth;
+    health: health::SCENARIOS, |_| Promise::AccurateHealth;
+    blocking: blocking::SCENARIOS, |_| Promise::NoLostAck;
+    upgrades: upgrades::SCENARIOS, |_| Promise::Heals;
+    subscribers: subscribers::SCENARIOS, |bug| match bug {
         Bug::MessageSentAgain | Bug::SubscribersOutliveNode | Bug::NotificationOnGatewayOnly => {
             Promise::Messages
         }
         _ => Promise::FreshCaches,
-    });
-}
-
-#[test]
-fn bugs_of_users_and_eviction_are_caught() {
-    prove(subscribers::OTHERS, |bug| match bug {
+    };
+    users_and_eviction: subscribers::OTHERS, |bug| match bug {
         Bug::EvictionDecidedLocally => Promise::EqualDigests,
         _ => Promise::Users,
-    });
-}
-
-#[test]
-fn bugs_of_active_active_regions_are_caught() {
-    prove(active_regions::SCENARIOS, |bug| match bug {
+    };
+    active_regions: active_regions::SCENARIOS, |bug| match bug {
         Bug::EffectsInArrivalOrder => Promise::Converged,
         Bug::RegionSplitsItsLog | Bug::EvictsWithoutAsking => Promise::Assertions,
         Bug::ChangesetsNotFlushed | Bug::LinkTrustsAddress | Bug::ForkedRegionServes => Promise::Heals,
         _ => Promise::Accounted,
-    });
+    };
 }

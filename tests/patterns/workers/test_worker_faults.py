@@ -13,6 +13,7 @@ import os
 import random
 import time
 
+import pytest
 from bus_relay import BusRelay
 from cluster import PATIENCE, eventually
 from deployment import CLIENTS, Deployment
@@ -104,6 +105,7 @@ class Run:
         killed.launch().wait_answers(TIMEOUT)
 
 
+@pytest.mark.extended
 def test_each_job_runs_exactly_once(make_cluster, installed_application, tmp_path):
     cluster = make_cluster()
     with contextlib.ExitStack() as stack:

@@ -38,6 +38,7 @@ def test_the_worker_command_runs_the_tasks_of_the_guide(language, make_cluster, 
             worker.kill()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("language", SUFFIXES)
 def test_the_migration_guide_runs_as_printed(language, make_cluster, application, tmp_path):
     script = "".join(blocks_for(MIGRATING, language, make_cluster().start(1).nodes[0]))

@@ -1,4 +1,5 @@
 """One table of scenarios for the three clients: Python, Python with asyncio, and Node.js. The `app` fixture runs each test with each.
+`make test` runs most scenarios with one client.
 
 A job has one attempt unless the scenario gives it more, so an attempt that is wrongly counted leaves a dead-letter job.
 """
@@ -53,6 +54,7 @@ def terminate(worker):
 # Lost replies and crashes.
 
 
+@pytest.mark.extended_except("sync-claim", "asyncio-start", "node-acknowledgement", "*-transaction")
 @pytest.mark.parametrize(
     ("command", "transaction", "state", "runs"),
     [
@@ -86,6 +88,7 @@ def test_jobs_run_although_their_batch_exceeds_the_output_buffer_limit(app, requ
     eventually(lambda: app.commits() == dict.fromkeys(jobs, 1), "all jobs have completed", 4 * PATIENCE)
 
 
+@pytest.mark.extended_except("asyncio")
 def test_a_crash_uses_no_attempt_of_prefetched_jobs(app):
     numbers, added = itertools.count(), []
 
@@ -109,6 +112,7 @@ def test_a_crash_uses_no_attempt_of_prefetched_jobs(app):
     assert sorted(app.runs()) == sorted(added)
 
 
+@pytest.mark.extended_except("node")
 def test_a_job_that_kills_its_workers_runs_out_of_attempts(app):
     app.add("a", "crash", tries=2)
     for _ in range(2):
@@ -133,6 +137,7 @@ def test_a_job_waits_for_room_in_its_follow_up_queue(app, relay):
     assert (app.runs(), app.commits(), app.job("a", app.other)["task"]) == (["a"], {"a": 1}, "echo")
 
 
+@pytest.mark.extended_except("asyncio")
 def test_a_failing_command_rolls_back_the_transaction(app):
     app.node.call("SET", app.other, "not a queue")
     app.add("a", "forward")
@@ -141,6 +146,7 @@ def test_a_failing_command_rolls_back_the_transaction(app):
     assert app.commits() == {}
 
 
+@pytest.mark.extended_except("node")
 def test_every_transaction_ends_its_only_attempt(app):
     follow_up, script = ["QADD", app.other, "null"], "return redis.error_reply(ARGV[1])"
     # The ID of each job is a part of its expected reason.
@@ -162,6 +168,7 @@ def test_every_transaction_ends_its_only_attempt(app):
     assert (sorted(app.runs()), app.commits()) == (sorted(["exit", *failing, *completing]), dict.fromkeys(completing, 1))
 
 
+@pytest.mark.extended_except("sync")
 def test_a_job_frees_its_place_for_its_follow_up(app):
     app.node.call("QSET", app.work, "MAXLEN", 1)
     app.add("a", "execute", commands=[["QPROGRESS", app.work, "TOKEN", 100], ["QADD", app.work, "{}", "ID", "b", "TASK", "count"]])
@@ -170,6 +177,7 @@ def test_a_job_frees_its_place_for_its_follow_up(app):
     assert (app.runs(), app.commits()) == (["a", "b"], {"a": 1, "b": 1})
 
 
+@pytest.mark.extended_except("*-during")
 @pytest.mark.parametrize("breaks", ["before", "during", "after"])
 def test_a_connection_that_breaks_after_watch_uses_no_attempt(app, relay, breaks):
     if breaks == "before" and app.client != "node":
@@ -195,6 +203,7 @@ def test_a_connection_that_breaks_after_watch_uses_no_attempt(app, relay, breaks
     assert (app.finished("a")["tries"], app.runs(), app.commits()) == (1, ["a"] if breaks == "after" else ["a", "a"], {"a": 1})
 
 
+@pytest.mark.extended_except("node")
 def test_a_change_of_a_watched_key_fails_only_the_job_that_watches_it(app):
     key = f"{app.prefix}key"
     app.worker("--queues", app.work)
@@ -212,6 +221,7 @@ def test_a_change_of_a_watched_key_fails_only_the_job_that_watches_it(app):
     assert (app.runs().count("plain"), app.commits()) == (1, {"plain": 1, "watching": 1})
 
 
+@pytest.mark.extended_except("sync")
 def test_a_handler_that_blocks_beyond_its_time_limit_commits_nothing(app):
     app.add("a", "execute", block=0.1)
     app.worker("--time-limit", 0.05)
@@ -219,6 +229,7 @@ def test_a_handler_that_blocks_beyond_its_time_limit_commits_nothing(app):
     assert app.commits() == {}
 
 
+@pytest.mark.extended_except("asyncio")
 def test_dependent_jobs_are_added_together_or_not_at_all(app):
     jobs = [{"data": 1, "id": "a"}, {"data": 2, "id": "b", "cron": "never"}, {"data": 3, "id": "c", "after": ["a", "b"]}]
     with pytest.raises(ClientError, match="(?i)cron"):
@@ -229,6 +240,7 @@ def test_dependent_jobs_are_added_together_or_not_at_all(app):
 # Identity and results.
 
 
+@pytest.mark.extended_except("node")
 def test_a_uid_names_one_job(app):
     first = app.call("count", "submit", {"result": "first"}, id="a")
     assert app.call("count", "submit", {"result": "duplicate"}, id="a") == first
@@ -246,6 +258,7 @@ def test_a_uid_names_one_job(app):
             app.call("count", "add", {}, id=taken)
 
 
+@pytest.mark.extended_except("sync")
 def test_waiters_share_connections_and_do_not_poll(app, relay):
     jobs = {f"job{number}": {"result": number} for number in range(40)}
     app.add_all(jobs)
@@ -260,6 +273,7 @@ def test_waiters_share_connections_and_do_not_poll(app, relay):
     assert relay.count(b"QINFO") <= 4 * len(jobs)
 
 
+@pytest.mark.extended_except("asyncio")
 def test_a_wait_ends_without_a_result(app):
     uid = app.call("work", "submit", {}, task="fail", tries=1)
     with pytest.raises(ClientError, match="^TimeoutError"):
@@ -275,6 +289,7 @@ def test_a_wait_ends_without_a_result(app):
 # Tasks and the worker command.
 
 
+@pytest.mark.extended_except("node")
 def test_a_worker_serves_the_tasks_of_several_queues_for_another_client(app):
     app.worker(client=CLIENTS[CLIENTS.index(app.client) - 1])
     assert app.call(app.call("count", "submit", {"result": [1, "é"]}), "result") == [1, "é"]
@@ -284,6 +299,7 @@ def test_a_worker_serves_the_tasks_of_several_queues_for_another_client(app):
     assert [event["task"] for event in app.events()] == ["count"]
 
 
+@pytest.mark.extended_except("sync")
 def test_the_worker_command_reports_a_mistake_in_one_line(app):
     for number, (flags, word) in enumerate([(["--queues", "misspelled"], "misspelled"), (["--concurrency", 0], "concurrency")]):
         assert app.worker(*flags).wait(PATIENCE) == 2
@@ -291,6 +307,7 @@ def test_the_worker_command_reports_a_mistake_in_one_line(app):
         assert word in message
 
 
+@pytest.mark.extended_except("asyncio-*")
 @in_both_modes
 def test_the_outcomes_of_a_handler(app, mode):
     app.add("later", "fail", tries=5, error="later")
@@ -310,6 +327,7 @@ def test_the_outcomes_of_a_handler(app, mode):
     assert (pid != worker.pid) == bool(mode)
 
 
+@pytest.mark.extended_except("node")
 def test_a_job_has_its_own_attempts_and_backoff(app):
     app.call("work", "configure", tries=1, backoff=LONG)
     app.call("work", "add", {}, id="a", task="fail", tries=3, backoff=0.01)
@@ -322,6 +340,7 @@ def test_a_job_has_its_own_attempts_and_backoff(app):
         assert seen == [(attempt + 1, tries) for attempt in range(tries)]
 
 
+@pytest.mark.extended_except("sync")
 def test_the_time_limit_of_a_task_interrupts_its_handler(app):
     app.call("limited", "add", {"barrier": "never"}, id="a")
     app.call("producer", "start_worker")
@@ -331,6 +350,7 @@ def test_the_time_limit_of_a_task_interrupts_its_handler(app):
     assert app.commits() == {}
 
 
+@pytest.mark.extended_except("asyncio")
 def test_cancelling_a_running_job_interrupts_its_handler(app):
     app.worker("--concurrency", 2, "--visibility-timeout", LONG)
     uids = {job_id: app.call("count", "submit", {"barrier": "never"}, id=job_id) for job_id in "ab"}
@@ -344,6 +364,7 @@ def test_cancelling_a_running_job_interrupts_its_handler(app):
     assert (app.job("a"), app.job("b"), app.commits()) == ({}, {}, {"c": 1})
 
 
+@pytest.mark.extended_except("node-*")
 @in_both_modes
 def test_sigterm_to_the_process_group_lets_running_jobs_finish(app, relay, mode):
     app.add("a", barrier="signalled")
@@ -359,6 +380,7 @@ def test_sigterm_to_the_process_group_lets_running_jobs_finish(app, relay, mode)
     eventually(lambda: not is_running(pid), "the handler's process has ended")
 
 
+@pytest.mark.extended_except("sync")
 def test_the_shutdown_timeout_returns_a_job_with_its_attempt(app):
     app.add("a", barrier="never")
     worker = app.worker("--shutdown-timeout", 0.1, "--visibility-timeout", LONG)
@@ -371,6 +393,7 @@ def test_the_shutdown_timeout_returns_a_job_with_its_attempt(app):
 # Child processes.
 
 
+@pytest.mark.extended_except("asyncio")
 def test_a_crash_of_a_child_process_fails_one_attempt(app):
     app.add("a", barrier="crashed")
     app.add("b", "crash")
@@ -383,6 +406,7 @@ def test_a_crash_of_a_child_process_fails_one_attempt(app):
     assert app.commits() == {"a": 1, "c": 1}
 
 
+@pytest.mark.extended_except("node")
 def test_the_time_limit_kills_a_child_process(app):
     app.add("a", "hang")
     app.worker("--processes", "--time-limit", 0.5)
@@ -391,6 +415,7 @@ def test_the_time_limit_kills_a_child_process(app):
     eventually(lambda: not is_running(pid), "the child process has ended")
 
 
+@pytest.mark.extended_except("sync")
 def test_a_child_process_ends_with_its_job_and_with_its_parent(app):
     app.add_all({"a": {}, "b": {}}, "hang")
     worker = app.worker("--processes", "--concurrency", 1)
@@ -417,6 +442,7 @@ def encrypted(tmp_path_factory):
         yield cluster, port, directory / "tls" / "ca.crt"
 
 
+@pytest.mark.extended_except("asyncio")
 def test_a_client_with_one_tls_url_discovers_the_other_nodes(app, encrypted):
     cluster, port, ca = encrypted
     app.node, given = cluster.nodes[0], cluster.nodes[-1]
@@ -433,6 +459,7 @@ def test_a_client_with_one_tls_url_discovers_the_other_nodes(app, encrypted):
     assert any(b"user=app" in node.call("CLIENT", "LIST") for node in cluster.running)
 
 
+@pytest.mark.extended_except("node")
 def test_a_user_with_the_commands_of_cluster_version_7_can_run_jobs(app):
     commands = "once multi exec qadd qpop qack qmack qcomplete qmcomplete qprogress qinfo extend release hincrby info @connection"
     app.node.call("ACL", "SETUSER", app.client, "on", ">secret", f"~{app.prefix}*", *(f"+{name}" for name in commands.split()))
@@ -446,12 +473,14 @@ def test_a_user_with_the_commands_of_cluster_version_7_can_run_jobs(app):
     assert (app.receive(), app.runs(), app.commits()) == (7, ["a"], {"a": 1})
 
 
+@pytest.mark.extended_except("sync")
 def test_a_cache_fails_open_without_a_database(app, relay):
     assert [app.call("producer", "cached", value, fail_open=True) for value in (1, 2)] == [1, 1]
     relay.close()
     assert app.call("producer", "cached", 3, fail_open=True) == 3
 
 
+@pytest.mark.extended_except("asyncio")
 def test_a_cache_fails_open_above_maxmemory(app, make_cluster):
     [node] = make_cluster().start(1).nodes
     node.call("SET", "large", "x" * (2 << 20))
@@ -462,6 +491,7 @@ def test_a_cache_fails_open_above_maxmemory(app, make_cluster):
     assert [app.call("producer", "cached", value, fail_open=True) for value in (2, 3)] == [2, 3]
 
 
+@pytest.mark.extended_except("node")
 def test_an_unknown_option_is_reported(app):
     with pytest.raises(ClientError, match="^TypeError.*attempts"):
         app.call("work", "add", {}, attempts=3)
@@ -473,6 +503,7 @@ def test_an_unknown_option_is_reported(app):
             app.call("producer", "start_worker", limiter=5)
 
 
+@pytest.mark.extended_except("sync")
 def test_the_forms_of_a_cron_expression(app):
     forms = {
         "30 3 * * mon-sun": lambda due: (due.hour, due.minute) == (3, 30),

@@ -142,6 +142,7 @@ fn the_peak_stays_within_the_live_data_and_the_limits() {
 
 #[cfg(feature = "injected")]
 #[test]
+#[ignore = "extended"]
 fn random_writes_find_missing_limits_and_counts() {
     for bug in [Bug::LazyFreeUnbounded, Bug::CopiedNodesUncounted] {
         assert!((0..2).any(|seed| check(seed, Some(bug)).is_err()), "{bug:?}");

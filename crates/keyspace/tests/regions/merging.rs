@@ -122,6 +122,7 @@ fn keys_that_come_and_go_in_a_partition_leave_nothing() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn many_histories_change_their_layout_and_survive_a_restart() {
     let mut group = Group::new(2);
     detach(&mut group, WEST);
@@ -278,6 +279,7 @@ pub(crate) fn a_losing_removal_from_a_large_collection_is_listed() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn the_marks_of_a_collection_go_in_slices_and_do_not_grow_with_short_lived_members() {
     let sizes = merge_with_restarts(&mut with_large_hash());
     let most = *sizes.iter().max().unwrap();

@@ -136,6 +136,7 @@ fn small_indexes_agree_with_the_evaluator() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn large_indexes_agree_with_the_evaluator() {
     check(2, 4000, 150);
 }

@@ -160,6 +160,7 @@ fn recall_holds_for_each_metric_with_duplicates_and_zero_vectors() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn the_default_ef_follows_the_data() {
     let [easy, hard] = ["L2 DIM 4", "L2 DIM 32"].map(|attributes| Node::built(attributes, 12_000));
     easy.assert_graph_answers(None);
@@ -205,28 +206,36 @@ fn a_search_sees_writes_that_the_graph_lacks() {
 
 #[test]
 fn rebuilds_under_churn_keep_recall_and_bound_memory() {
-    for bug in [None, Some(Bug::GraphKeepsDeleted)] {
-        let (mut node, _bug) = (Node::built(PLAIN, COUNT), inject(bug));
-        let (fresh, mut peak) = (node.graphs.native_bytes(), 0);
-        // The last round brings back vectors that the graph may still have.
-        for version in [1, 2, 3, 2] {
-            for id in (0..COUNT).step_by(10) {
-                node.write(id..id + 10, version);
-                node.step(100);
-                peak = peak.max(node.graphs.native_bytes());
-            }
-            assert!(bug.is_some() || node.measure(None).0 >= 0.95);
+    churn(None);
+}
+
+#[test]
+#[ignore = "extended"]
+fn a_graph_that_keeps_deleted_vectors_is_caught() {
+    churn(Some(Bug::GraphKeepsDeleted));
+}
+
+fn churn(bug: Option<Bug>) {
+    let (mut node, _bug) = (Node::built(PLAIN, COUNT), inject(bug));
+    let (fresh, mut peak) = (node.graphs.native_bytes(), 0);
+    // The last round brings back vectors that the graph may still have.
+    for version in [1, 2, 3, 2] {
+        for id in (0..COUNT).step_by(10) {
+            node.write(id..id + 10, version);
+            node.step(100);
+            peak = peak.max(node.graphs.native_bytes());
         }
-        assert!(node.saves() > 2, "a graph is saved under load");
-        node.settle();
-        assert_eq!(
-            peak < fresh * 7 / 2 && node.graphs.native_bytes() < 2 * fresh,
-            bug.is_none(),
-            "{peak} {fresh}"
-        );
-        if bug.is_none() {
-            node.assert_graph_answers(None);
-        }
+        assert!(bug.is_some() || node.measure(None).0 >= 0.95);
+    }
+    assert!(node.saves() > 2, "a graph is saved under load");
+    node.settle();
+    assert_eq!(
+        peak < fresh * 7 / 2 && node.graphs.native_bytes() < 2 * fresh,
+        bug.is_none(),
+        "{peak} {fresh}"
+    );
+    if bug.is_none() {
+        node.assert_graph_answers(None);
     }
 }
 

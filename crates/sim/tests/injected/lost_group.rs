@@ -153,6 +153,7 @@ fn survivors_that_have_restarted_give_up_a_log() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn another_node_completes_an_interrupted_recovery() {
     for log in [1, 2] {
         let mut loss = Loss::new(2, log);

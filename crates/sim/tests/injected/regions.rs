@@ -167,6 +167,7 @@ fn new_leader_while_standby_lags(seed: u64) -> Vec<Violation> {
 }
 
 #[test]
+#[ignore = "extended"]
 fn a_switchover_with_a_long_log_takes_few_round_trips() {
     let mut regions = TwoRegions::new(0, false, 50 * MS, Settings::default());
     regions.run_for(2 * SECOND);

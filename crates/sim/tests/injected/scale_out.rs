@@ -423,6 +423,7 @@ fn the_surviving_copy_lacks_an_abort(seed: u64) -> Vec<Violation> {
 
 /// Each node's clients write the same number of keys of its own group. What a node then applies does not depend on the number of groups.
 #[test]
+#[ignore = "extended"]
 #[allow(clippy::print_stdout, reason = "reports the figures for the manual")]
 fn the_work_of_a_node_stays_level_as_groups_are_added() {
     const WRITES: usize = 50;

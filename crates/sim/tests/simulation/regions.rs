@@ -361,5 +361,11 @@ pub(crate) fn run(seed: u64) -> (Duration, usize) {
 
 #[test]
 fn two_regions_keep_their_promises() {
-    (0..3).for_each(|seed| _ = run(seed));
+    run(0);
+}
+
+#[test]
+#[ignore = "extended"]
+fn two_regions_keep_their_promises_with_more_seeds() {
+    (1..3).for_each(|seed| _ = run(seed));
 }

@@ -286,6 +286,7 @@ fn listpack_sizes_follow_its_format() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn changes_in_the_middle_of_a_long_list_stay_local() {
     let mut list = List::new();
     let len = SEGMENT_CHUNKS_MAX * 128 * 3;

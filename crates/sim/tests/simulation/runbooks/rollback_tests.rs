@@ -11,14 +11,53 @@ use super::history::WriteId;
 use super::volumes::{Risk, VolumeCopy};
 use super::{MS, Operator, SECOND};
 
-/// Asserts that a scenario passes, and that it fails with each of the bugs.
-fn prove(scenario: fn(), bugs: &[Bug]) {
+/// Runs a scenario. The second argument is the bugs that it must catch.
+type Proof = fn(fn(), &[Bug]);
+
+fn passes(scenario: fn(), _: &[Bug]) {
     super::super::log_if_asked();
     scenario();
+}
+
+fn fails_with_each_bug(scenario: fn(), bugs: &[Bug]) {
+    super::super::log_if_asked();
     for bug in bugs {
         let _injected = inject(Some(*bug));
         assert!(catch_unwind(scenario).is_err(), "{bug:?} is not caught");
     }
+}
+
+/// Defines a test for each half of the proof of each function.
+macro_rules! proofs {
+    ($($name:ident,)*) => {$(
+        mod $name {
+            #[test]
+            fn passes() {
+                super::$name(super::passes);
+            }
+
+            #[test]
+            #[ignore = "extended"]
+            fn fails_with_each_bug() {
+                super::$name(super::fails_with_each_bug);
+            }
+        }
+    )*};
+}
+
+proofs! {
+    an_older_copy_does_not_vote_however_often_it_starts,
+    a_short_log_stays_distrusted_until_it_has_caught_up,
+    the_first_node_from_before_the_others_joined_stops_and_lists_its_writes,
+    a_node_keeps_the_writes_that_a_reverted_majority_lacks,
+    a_snapshot_does_not_replace_another_history,
+    a_follower_takes_a_lost_summary_from_its_leader,
+    a_node_keeps_a_copy_of_a_history_that_the_leader_cannot_compare,
+    a_repair_does_not_cut_off_another_history,
+    the_arbiter_stops_a_copy_from_before_the_standby_joined,
+    a_majority_from_before_a_recovery_is_fenced_again,
+    a_stopped_node_stops_without_being_told_again,
+    a_node_that_is_set_aside_has_dropped_no_write,
 }
 
 fn cluster(east: usize, west: usize, config: &[(&'static str, &'static str)]) -> Operator {
@@ -83,8 +122,7 @@ impl Operator {
     }
 }
 
-#[test]
-fn an_older_copy_does_not_vote_however_often_it_starts() {
+fn an_older_copy_does_not_vote_however_often_it_starts(prove: Proof) {
     fn scenario(starts_alone: bool) {
         let mut it = cluster(3, 0, &[]);
         it.copy_volumes(&[1]);
@@ -110,8 +148,7 @@ fn an_older_copy_does_not_vote_however_often_it_starts() {
     prove(|| scenario(true), &[Bug::RestartForgetsRefusal]);
 }
 
-#[test]
-fn a_short_log_stays_distrusted_until_it_has_caught_up() {
+fn a_short_log_stays_distrusted_until_it_has_caught_up(prove: Proof) {
     let scenario = || {
         let mut it = cluster(3, 0, &[]);
         let [leader, copied, behind] = it.leader_first();
@@ -137,8 +174,7 @@ fn a_short_log_stays_distrusted_until_it_has_caught_up() {
     prove(scenario, &[Bug::RestartForgetsRefusal]);
 }
 
-#[test]
-fn the_first_node_from_before_the_others_joined_stops_and_lists_its_writes() {
+fn the_first_node_from_before_the_others_joined_stops_and_lists_its_writes(prove: Proof) {
     fn scenario(has_restarted: bool) {
         let mut it = cluster(3, 0, &[]);
         if has_restarted {
@@ -179,8 +215,7 @@ fn abandon_last_node(it: &mut Operator, restarts: usize) -> (WriteId, WriteId) {
     (abandoned, common)
 }
 
-#[test]
-fn a_node_keeps_the_writes_that_a_reverted_majority_lacks() {
+fn a_node_keeps_the_writes_that_a_reverted_majority_lacks(prove: Proof) {
     fn scenario(west: usize, restarts: usize) {
         let mut it = cluster(3, west, &[]);
         let (abandoned, common) = abandon_last_node(&mut it, restarts);
@@ -224,8 +259,7 @@ fn lose_summary(it: &mut Operator, n: usize) {
     it.disk(n).apply(&[Op::Remove { path: SUMMARY.into() }]).expect("the node is down");
 }
 
-#[test]
-fn a_snapshot_does_not_replace_another_history() {
+fn a_snapshot_does_not_replace_another_history(prove: Proof) {
     let scenario = || {
         let (mut it, abandoned, common) = compacted_fork();
         it.restart(&[0, 1]);
@@ -237,8 +271,7 @@ fn a_snapshot_does_not_replace_another_history() {
     prove(scenario, &[Bug::CompactionForgetsHistory]);
 }
 
-#[test]
-fn a_follower_takes_a_lost_summary_from_its_leader() {
+fn a_follower_takes_a_lost_summary_from_its_leader(prove: Proof) {
     let scenario = || {
         let (mut it, ..) = compacted_fork();
         for follower in 0..2 {
@@ -266,8 +299,7 @@ fn damage_log(it: &mut Operator, n: usize) {
     }
 }
 
-#[test]
-fn a_node_keeps_a_copy_of_a_history_that_the_leader_cannot_compare() {
+fn a_node_keeps_a_copy_of_a_history_that_the_leader_cannot_compare(prove: Proof) {
     fn scenario(is_damaged: bool) {
         let (mut it, abandoned, _) = compacted_fork();
         (0..2).for_each(|n| lose_summary(&mut it, n));
@@ -295,8 +327,7 @@ fn a_node_keeps_a_copy_of_a_history_that_the_leader_cannot_compare() {
     prove(|| scenario(true), &[Bug::UncomparedLogIsReplaced]);
 }
 
-#[test]
-fn a_repair_does_not_cut_off_another_history() {
+fn a_repair_does_not_cut_off_another_history(prove: Proof) {
     fn scenario(restarts: usize) {
         let mut it = cluster(3, 0, &[]);
         let (abandoned, _) = abandon_last_node(&mut it, restarts);
@@ -311,8 +342,7 @@ fn a_repair_does_not_cut_off_another_history() {
     prove(|| scenario(1), &[]);
 }
 
-#[test]
-fn the_arbiter_stops_a_copy_from_before_the_standby_joined() {
+fn the_arbiter_stops_a_copy_from_before_the_standby_joined(prove: Proof) {
     let scenario = || {
         let mut it = (0..).map(Operator::new).find(|it| it.arbiter.is_some()).expect("some seed fits");
         it.create_cluster(1, 1);
@@ -480,8 +510,7 @@ fn a_region_from_before_a_takeover_does_not_displace_the_new_primary() {
     });
 }
 
-#[test]
-fn a_majority_from_before_a_recovery_is_fenced_again() {
+fn a_majority_from_before_a_recovery_is_fenced_again(prove: Proof) {
     let scenario = || {
         revert_across(cluster(3, 0, &[]), &[1, 2], |it| {
             // The injected bug is to affect only the copies.
@@ -494,8 +523,7 @@ fn a_majority_from_before_a_recovery_is_fenced_again() {
     prove(scenario, &[Bug::RecoveryFencesNobody]);
 }
 
-#[test]
-fn a_stopped_node_stops_without_being_told_again() {
+fn a_stopped_node_stops_without_being_told_again(prove: Proof) {
     let scenario = || {
         let mut it = cluster(3, 0, &[]);
         it.copy_volumes(&[1]);
@@ -513,8 +541,7 @@ fn a_stopped_node_stops_without_being_told_again() {
     prove(scenario, &[Bug::RestartForgetsRefusal]);
 }
 
-#[test]
-fn a_node_that_is_set_aside_has_dropped_no_write() {
+fn a_node_that_is_set_aside_has_dropped_no_write(prove: Proof) {
     let scenario = || {
         let mut it = cluster(3, 0, &[]);
         abandon_last_node(&mut it, 0);
