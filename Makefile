@@ -85,10 +85,10 @@ check: ## formatting, linters and the command tests
 	@$(PHASES) tools +style clippy quick
 
 test: ## a check of every promise, feature and released format, within the budget of docs/internals/build.md; CI runs this
-	@$(PHASES) --budget tests/budgets/test.json +programs tools style deny wait +test-programs +clippy e2e unit
+	@$(PHASES) --budget tests/budgets/test.json +programs tools style deny wait test-programs clippy e2e unit
 
 test-extended: ## the tests marked `extended`: full sizes, most libraries, more seeds, and the runs with injected bugs
-	@$(PHASES) --budget tests/budgets/test-extended.json +programs tools wait test-programs +few-seeds e2e-extended unit-extended
+	@$(PHASES) --budget tests/budgets/test-extended.json +programs tools wait test-programs simulator +few-seeds +unit-extended e2e-extended
 
 test-all: ## also rustdoc, the fuzzer, instruction counts, long simulations, four shards, the release build, failover times, and upgrades
 	@export SEEDS=500; $(PHASES) test test-extended doc instructions sim operator-seeds fuzz sharded release-e2e failover upgrades

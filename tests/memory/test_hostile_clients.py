@@ -207,6 +207,7 @@ def test_a_flood_of_subscriptions_by_many_clients(cluster, attack):
         eventually(lambda: node.call("PUBSUB", "NUMPAT", timeout=PATIENCE) == 0, "all of it is forgotten", timeout=PATIENCE)
 
 
+@pytest.mark.extended
 def test_patterns_that_are_hard_to_match(cluster, attack):
     """One after the other would take a step for each pair of bytes: minutes. Everybody would wait."""
     with attack() as others:

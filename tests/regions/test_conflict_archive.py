@@ -96,6 +96,7 @@ def test_the_files_of_another_group_are_dropped(pair):
     eventually(lambda: not other.exists(), "the file is removed")
 
 
+@pytest.mark.extended
 def test_a_reply_of_large_conflicts_ends_early(pair):
     east, _ = pair
     for node in pair:

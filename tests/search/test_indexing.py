@@ -175,6 +175,7 @@ def test_results_evict_nothing(full):
     eventually(lambda: memory(full, "queries") < 100_000, "the memory is released")
 
 
+@pytest.mark.extended
 @pytest.mark.extended_except("queries")
 @pytest.mark.parametrize("owner", ["backlog", "queries"])
 def test_old_values_that_a_query_keeps_evict_nothing(full, owner):

@@ -162,6 +162,7 @@ def logged(node, pattern):
     eventually(lambda: re.search(pattern, node.log()), f"{node} logs {pattern}")
 
 
+@pytest.mark.extended
 def test_one_self_signed_certificate_serves_for_everything(three, pki, tmp_path):
     first = three.nodes[0]
     with pki.connect(first.tls_port, "own", "own") as connection:

@@ -87,6 +87,7 @@ def test_a_number_of_shards_that_was_cancelled_can_be_asked_for_again(node):
     eventually(lambda: len(keys(node)) == 2, "the third shard has given all")
 
 
+@pytest.mark.extended
 def test_a_few_large_values_among_many_small_ones_count(node):
     fill(node, "k", 30_000, size=1)
     tags = [tag for tag in range(100) if ask(node, f"SLOTS OF {tag}") == 1][:12]

@@ -427,8 +427,14 @@ fn no_pair_of_list_or_stream_writes_loses_one_unlisted() {
 }
 
 #[test]
-fn no_pair_of_member_writes_loses_one_unlisted() {
-    TYPES[3..7].iter().for_each(|(families, create)| check_type(families, create));
+fn no_pair_of_set_or_hash_writes_loses_one_unlisted() {
+    TYPES[3..5].iter().for_each(|(families, create)| check_type(families, create));
+}
+
+#[test]
+#[ignore = "extended"]
+fn no_pair_of_sorted_set_writes_loses_one_unlisted() {
+    TYPES[5..7].iter().for_each(|(families, create)| check_type(families, create));
 }
 
 #[test]
