@@ -118,8 +118,10 @@ def look(node, pattern=f"{PREFIX}*"):
 def jobs(client, queue):
     """A delayed job becomes a waiting one with time, so both count as pending."""
     found = []
-    for state in STATES:
-        for listed in map(as_map, client.call("QINFO", queue, "LIST", state, 0, "COUNT", 100)[1]):
+    # Outside a transaction, a job that becomes due between two listings would be in neither.
+    pages = client.pipeline([["MULTI"], *(["QINFO", queue, "LIST", state, 0, "COUNT", 100] for state in STATES), ["EXEC"]])[-1]
+    for state, (_, page) in zip(STATES, pages, strict=True):
+        for listed in map(as_map, page):
             fields = [listed[field] for field in ("id", "job", "reason", "group", "schedule", "step", "tries", "due-ms")]
             found.append([*fields, "pending" if state in ("waiting", "delayed") else state])
     return sorted(found)
