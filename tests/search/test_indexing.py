@@ -176,7 +176,6 @@ def test_results_evict_nothing(full):
 
 
 @pytest.mark.extended
-@pytest.mark.extended_except("queries")
 @pytest.mark.parametrize("owner", ["backlog", "queries"])
 def test_old_values_that_a_query_keeps_evict_nothing(full, owner):
     patterns = "|".join(f"w'*{'a?' * 20}b{n}*'" for n in range(1000))
