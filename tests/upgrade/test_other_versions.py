@@ -4,10 +4,10 @@ The folders are those of a released version, with one number raised and all chec
 """
 
 import struct
-import tarfile
 
 import pytest
 from cluster import PATIENCE
+from golden_archive import extract
 from test_released_folders import GOLDEN, HOSTS, PORT
 
 TABLE = []
@@ -116,8 +116,7 @@ KINDS = [identity, snapshot_head, snapshot_contents, log_segment, run, level_of_
 @pytest.mark.parametrize("raised", KINDS, ids=lambda kind: kind.__name__)
 def test_a_later_version_is_named_and_not_taken_for_damage(make_cluster, raised):
     cluster = make_cluster()
-    with tarfile.open(GOLDEN / "9da9938" / "one-always.tar.xz") as tar:
-        tar.extractall(cluster.folder, filter="data")
+    extract(GOLDEN / "9da9938" / "one-always.tar.xz", cluster.folder)
     where, what = raised(cluster.folder / "node1")
     cluster.ports = iter([PORT])
     node = cluster.add(host=HOSTS[0])

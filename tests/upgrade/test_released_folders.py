@@ -3,11 +3,11 @@
 import itertools
 import json
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
 from cluster import eventually, is_free
+from golden_archive import extract
 
 GOLDEN = Path(__file__).parent.parent / "golden"
 sys.path.insert(0, str(GOLDEN))
@@ -29,8 +29,7 @@ def lasting(keys):
 def test_a_released_folder_opens_with_all_that_was_in_it_and_goes_on(make_cluster, archive):
     # Whatever the machine does beside: all that was in the logs is carried out anew, scripts too.
     cluster = make_cluster([*SETTINGS, "write-timeout=60000"])
-    with tarfile.open(archive) as tar:
-        tar.extractall(cluster.folder, filter="data")
+    extract(archive, cluster.folder)
     expected = json.loads((cluster.folder / "facts.json").read_text())
     cluster.ports = itertools.repeat(PORT)
     for number, host in enumerate(HOSTS, 1):

@@ -6,11 +6,11 @@ golden/make_patterns.py made the archives, and describes them.
 import itertools
 import json
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
 from cluster import binary, eventually, is_free
+from golden_archive import extract
 from resp_client import as_map
 
 GOLDEN = Path(__file__).parent.parent / "golden"
@@ -39,8 +39,7 @@ def each_archive(*globs, release="*"):
 
 
 def unpack(archive, directory):
-    with tarfile.open(archive) as tar:
-        tar.extractall(directory, filter="data")
+    extract(archive, directory)
     return json.loads((directory / "facts.json").read_text())
 
 
