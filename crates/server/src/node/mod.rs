@@ -108,7 +108,7 @@ async fn serve_node(
     };
     // openraft allocates these 25 MB of tables with its first node. Allocating them now counts them as startup memory, not as data.
     let _tables = base2histogram::LogScale::get(1);
-    allocator::record_startup();
+    allocator::record_startup(Resident::read().anonymous);
     let (cluster_cell, since, addr) =
         (Arc::<OnceLock<Cluster>>::default(), Instant::now(), start.member.addr.clone());
     let auth = Authenticator::new(args.config.clone(), &[&args.announce.addr, &args.announce.http]);
@@ -354,15 +354,28 @@ fn status(cluster: &Cluster, since: Instant) -> NodeStatus {
     }
 }
 
+/// The parts of the resident set size, in bytes.
+struct Resident {
+    anonymous: u64,
+    of_files: u64,
+}
+
+impl Resident {
+    #[allow(clippy::disallowed_methods, reason = "reads /proc about this process")]
+    fn read() -> Self {
+        let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
+        let mut numbers = statm.split_whitespace().map(|n| n.parse().unwrap_or(0));
+        let mut next = |skip: usize| numbers.nth(skip).unwrap_or(0) * rustix::param::page_size() as u64;
+        let (resident, of_files) = (next(1), next(0));
+        Self { anonymous: resident.saturating_sub(of_files), of_files }
+    }
+}
+
 /// The resident set size in bytes. Also reports the file-backed part to the allocator's accounting.
-#[allow(clippy::disallowed_methods, reason = "reads /proc about this process")]
 fn resident_bytes() -> u64 {
-    let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    let mut numbers = statm.split_whitespace().map(|n| n.parse().unwrap_or(0));
-    let mut next = |skip: usize| numbers.nth(skip).unwrap_or(0) * rustix::param::page_size() as u64;
-    let (resident, of_files) = (next(1), next(0));
+    let Resident { anonymous, of_files } = Resident::read();
     allocator::set_binary_bytes(of_files);
-    resident
+    anonymous + of_files
 }
 
 /// The CPU time of the process in seconds: user and system.

@@ -2,7 +2,8 @@
 //!
 //! The RSS falls only when whole pages become free, but `maxmemory` must see the effect of a deletion at once. So each allocation is
 //! counted, at the size of the block that mimalloc uses for it. Each thread keeps its own counter and flushes it to the global one in
-//! batches, so most allocations touch no shared memory. The resident pages of the binary and the HNSW graphs are added on top.
+//! batches, so most allocations touch no shared memory. The resident pages of the binary, the other memory of the process at
+//! startup, and the HNSW graphs are added on top.
 //!
 //! The count is within 10 % of the RSS only without transparent huge pages, which `main.rs` disables. With them, any use of a 2 MB page
 //! makes all of it resident.
@@ -31,8 +32,11 @@ static FLUSHED: AtomicI64 = AtomicI64::new(0);
 /// The resident size of the binary itself.
 static BINARY_BYTES: AtomicU64 = AtomicU64::new(0);
 
-/// The bytes in use before the node opened its data.
-static STARTUP: AtomicI64 = AtomicI64::new(0);
+/// The anonymous memory outside of allocated blocks at startup: the binary's relocated tables, stacks, and partly used pages.
+static OVERHEAD_BYTES: AtomicU64 = AtomicU64::new(0);
+
+/// The allocated bytes before the node opened its data.
+static STARTUP: AtomicU64 = AtomicU64::new(0);
 
 /// Their memory is allocated by C++ code.
 static GRAPHS: OnceLock<Graphs> = OnceLock::new();
@@ -53,8 +57,16 @@ pub(crate) fn thread_bytes() -> i64 {
 
 /// The bytes in use: exact for this thread's allocations, approximate for those of other threads.
 pub(crate) fn bytes_in_use() -> u64 {
-    let blocks = u64::try_from(FLUSHED.load(Ordering::Relaxed) + UNFLUSHED.get()).unwrap_or(0);
-    blocks + BINARY_BYTES.load(Ordering::Relaxed) + GRAPHS.get().map_or(0, Graphs::native_bytes)
+    bytes_in_blocks() + fixed_bytes() + GRAPHS.get().map_or(0, Graphs::native_bytes)
+}
+
+fn bytes_in_blocks() -> u64 {
+    u64::try_from(FLUSHED.load(Ordering::Relaxed) + UNFLUSHED.get()).unwrap_or(0)
+}
+
+/// The memory that is measured once. It is part of [`startup_bytes`], so it does not count towards `maxmemory`.
+fn fixed_bytes() -> u64 {
+    BINARY_BYTES.load(Ordering::Relaxed) + OVERHEAD_BYTES.load(Ordering::Relaxed)
 }
 
 /// Includes the node's HNSW graphs in the bytes in use.
@@ -62,14 +74,16 @@ pub(crate) fn count_graphs(graphs: Graphs) {
     let _first = GRAPHS.set(graphs);
 }
 
-/// Records the memory in use before the node opens its data.
-pub(crate) fn record_startup() {
-    STARTUP.store(FLUSHED.load(Ordering::Relaxed) + UNFLUSHED.get(), Ordering::Relaxed);
+/// Records the memory in use before the node opens its data. `anonymous_bytes` is the part of the RSS that no file backs.
+pub(crate) fn record_startup(anonymous_bytes: u64) {
+    let blocks = bytes_in_blocks();
+    STARTUP.store(blocks, Ordering::Relaxed);
+    OVERHEAD_BYTES.store(anonymous_bytes.saturating_sub(blocks), Ordering::Relaxed);
 }
 
 /// The memory in use at startup, including the binary.
 pub(crate) fn startup_bytes() -> u64 {
-    u64::try_from(STARTUP.load(Ordering::Relaxed)).unwrap_or(0) + BINARY_BYTES.load(Ordering::Relaxed)
+    STARTUP.load(Ordering::Relaxed) + fixed_bytes()
 }
 
 /// Sets the resident size of the binary, when the node starts serving. Only the first call counts, so that code that is paged in later does
