@@ -642,7 +642,7 @@ def data_types(page):
     assert [job[1:3] for job in target.call("QPOP", "mail", 30_000)] == [[b"hello:ann", b"ann"]]
 
 
-@pytest.mark.extended_except("*/runbooks/*-1", "*/backup-and-restore.md-1", "*/point-in-time-*-1", "*/lost-writes.md-1", "*/upgrade.md-1", "reference/*-1")
+@pytest.mark.extended_except("*/runbooks/*", "*/backup-and-restore.md-*", "*/point-in-time-*", "*/lost-writes.md-*", "*/upgrade.md-*", "reference/*")
 @pytest.mark.slow_elections
 @pytest.mark.parametrize("shard_count", [1, pytest.param(4, marks=pytest.mark.extended)] if SHARDS == 1 else [SHARDS])
 @pytest.mark.parametrize("name", SCENARIOS)
