@@ -5,7 +5,6 @@ import threading
 import time
 from collections import defaultdict
 
-import pytest
 from cluster import eventually
 from load import NOT_APPLIED
 from resp_client import Connection, ErrorReply
@@ -87,7 +86,6 @@ def faults(cluster, long):
         cluster.wait_caught_up()
 
 
-@pytest.mark.extended
 def test_every_write_is_applied_at_most_once_and_in_order(cluster, figures, long):
     ending = threading.Event()
     pushers = [Pusher(n, cluster.nodes[n % 3]) for n in range(CLIENTS)]

@@ -59,7 +59,7 @@ def talk(node, number, stop):
     return answered
 
 
-@pytest.mark.extended
+@pytest.mark.extended_except("3-*")
 @pytest.mark.parametrize(("nodes", "setting"), [(3, "pipeline-order=slot"), (4, "shard-placement=spread")])
 @pytest.mark.separate_logs
 def test_replies_fit_their_commands(make_cluster, nodes, setting):

@@ -64,7 +64,6 @@ def rewrite(source):
     eventually(lambda: b"aof_rewrite_in_progress:0" in source.call("INFO", "persistence"), "the AOF is rewritten")
 
 
-@pytest.mark.extended_except("valkey-yes")
 @pytest.mark.parametrize(("kind", "preamble"), [("redis", "no"), ("valkey", "yes")])
 def test_every_form_of_an_aof_is_imported(beside, node, tmp_path, kind, preamble):
     source = beside.redis(kind, "appendonly yes", "appendfsync always", "aof-timestamp-enabled yes", f"aof-use-rdb-preamble {preamble}")

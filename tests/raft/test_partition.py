@@ -33,7 +33,6 @@ def cluster(make_cluster, isolated):
     return cluster
 
 
-@pytest.mark.extended
 def test_cut_of_the_leader(cluster, isolated, figures, long):
     pauses = []
     with Load(cluster.nodes, CLIENTS) as load:
@@ -93,7 +92,6 @@ def test_cut_of_the_leader(cluster, isolated, figures, long):
     assert_pauses_below(pauses, PAUSE_LIMIT_S[long])
 
 
-@pytest.mark.extended
 @pytest.mark.shared_log  # With separate logs, every node leads one.
 @pytest.mark.slow_elections
 def test_a_follower_that_was_cut_off_comes_back_without_an_election(cluster, isolated):
