@@ -63,6 +63,11 @@ def test_the_time_of_a_test_includes_its_processes(tmp_path):
     assert re.findall("failed phase: make (.*)", done.stdout) == ["e2e", "unit"]
 
 
+def test_the_summary_names_the_failed_tests_of_a_nested_run(tmp_path):
+    makefile = f"outer:\n\t$(PYTHON) '{TESTS}/phases' unit\nunit:\n\t'{TESTS}/timed-test' false --exact module::name\n"
+    assert phases(tmp_path, makefile, "outer").stdout.splitlines()[-3:-1] == ["failed test: crate module::name", "failed phase: make outer"]
+
+
 def test_sigterm_ends_the_processes_of_a_phase(tmp_path):
     (tmp_path / "Makefile").write_text("e2e:\n\t@sleep 600 & echo started; wait\n")
     command = [sys.executable, TESTS / "phases", "e2e"]
