@@ -90,7 +90,7 @@ test: ## a check of every promise, feature and released format, within the budge
 test-extended: ## the tests marked `extended`: full sizes, most libraries, more seeds, and the runs with injected bugs
 	@$(PHASES) --budget tests/budgets/test-extended.json +programs tools wait test-programs simulator +few-seeds +unit-extended e2e-extended
 
-test-all: ## also rustdoc, the fuzzer, instruction counts, long simulations, four shards, the release build, failover times, and upgrades
+test-all: ## also rustdoc, the fuzzer, instruction counts, long simulations, four shards, the packaged binary, failover times, and upgrades
 	@export SEEDS=500; $(PHASES) test test-extended doc instructions sim operator-seeds fuzz sharded release-e2e failover upgrades
 
 programs: ## what the process tests run, with assertions and injectable bugs

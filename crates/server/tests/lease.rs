@@ -376,7 +376,7 @@ fn a_voter_that_restarts_within_the_lease_makes_no_read_stale() {
 fn without_the_guard_a_read_is_stale() {
     if !quorate_inject::BY_ENVIRONMENT {
         eprintln!(
-            "LEFT OUT: this build cannot inject bugs, so nothing shows that the race can be lost. `cargo nextest run --workspace` \
+            "LEFT OUT: this build cannot inject bugs, so nothing shows that the race can be lost. `make unit-extended` \
              builds one that can."
         );
         let required = std::env::var_os("QUORATE_TEST_INJECTION").is_some();

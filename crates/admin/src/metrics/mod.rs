@@ -442,7 +442,7 @@ impl Collector for NodeMetrics {
                 figures.speculation_peak as f64,
             ),
             ("log_bytes", "Size of the Raft log on disk", figures.log.bytes_on_disk as f64),
-            ("used_memory_bytes", "Memory in use, as counted against maxmemory", figures.memory_use.0 as f64),
+            ("used_memory_bytes", "Memory in use, as used_memory in INFO", figures.memory_use.0 as f64),
             (
                 "maxmemory_bytes",
                 "Memory limit above which keys are evicted or writes are refused; 0 means no limit",
