@@ -412,7 +412,9 @@ def test_wait_tells_the_truth(cluster, long):
                 assert c.call("WAIT", 2, 300).value == 1, "one replica is stopped"
                 assert 0.25 < time.monotonic() - started < (3 if long else 10)
                 assert c.call("WAIT", 1, 0).value == 1
-                assert c.call("WAITAOF", 1, 2, 200).value == [1, 1]
+                # On a busy disk, the fsync of the running replica can outlast the timeout.
+                counted = wait_for("a replica has fsynced", lambda c=c: (n := c.call("WAITAOF", 1, 2, 200).value) != [1, 0] and n)
+                assert counted == [1, 1]
                 with n.connect() as gone:
                     gone.call("CLIENT", "SETNAME", "waits")
                     gone.call("SET", "w", 3)

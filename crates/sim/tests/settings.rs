@@ -186,6 +186,20 @@ fn what_waitaof_counts_survives_a_loss_of_power() {
     assert!(lost > 0, "without it nothing was lost either: the test proves nothing");
 }
 
+/// The node asks the replicas again and again. Some of these timeouts leave the last request no time for an answer.
+#[test]
+fn waitaof_that_times_out_counts_the_replica_that_has_answered() {
+    let mut c = SimCluster::new(1, 3);
+    let leader = c.leader().expect("a leader");
+    c.crash(leader % 3 + 1);
+    let mut client = c.connect(leader);
+    assert_eq!(call(&mut c, &mut client, "SET k v"), Value::Simple("OK".into()));
+    for timeout in 500..520 {
+        let counted = call(&mut c, &mut client, &format!("WAITAOF 1 2 {timeout}"));
+        assert_eq!(counted, Value::Array(vec![Value::Int(1), Value::Int(1)]), "after {timeout} ms");
+    }
+}
+
 #[test]
 fn wait_on_a_follower_is_answered_as_soon_as_the_disks_have_it() {
     let mut c = SimCluster::new(1, 3);

@@ -48,12 +48,14 @@ async fn replicas(node: &Node, connection: &Connection, wanted: i64, limit: Opti
 async fn synced_replicas(node: &Node, connection: &Connection, wanted: i64, limit: Option<Duration>) -> i64 {
     let deadline = limit.map(|l| Instant::now() + l);
     let written = node.written_by(connection);
+    let mut have = 0;
     loop {
         let left = deadline
             .map_or(SYNC_REQUEST_TIMEOUT, |d| d.duration_since(Instant::now()).min(SYNC_REQUEST_TIMEOUT));
         let of_shards = node.shards.all().iter().zip(&written);
         let of_shards = of_shards.map(|(shard, index)| shard.replicas_synced(*index, wanted.max(1), left));
-        let have = join_all(of_shards).await.into_iter().min().unwrap_or(0);
+        // The last request may get too little time for an answer. Earlier answers still hold, because those copies are on disk.
+        have = have.max(join_all(of_shards).await.into_iter().min().unwrap_or(0));
         let late = deadline.is_some_and(|d| Instant::now() >= d);
         if have >= wanted || late || is_cancelled(connection) {
             return have;
