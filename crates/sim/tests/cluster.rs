@@ -24,14 +24,18 @@ fn number(name: &str) -> Option<u64> {
     Some(text.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
-#[allow(clippy::print_stderr, reason = "what a run was like")]
 fn simulate_seeds(default: u64, plan: impl Fn(u64) -> Plan) {
+    simulate_chosen_seeds(default, |n| n, plan);
+}
+
+#[allow(clippy::print_stderr, reason = "what a run was like")]
+fn simulate_chosen_seeds(default: u64, nth_seed: impl Fn(u64) -> u64, plan: impl Fn(u64) -> Plan) {
     let (mut total, mut slowest) = ([0; 4], Duration::ZERO);
     let mut simulated = Duration::ZERO;
     let plans = match number("QUORATE_SIM_SEED") {
         // The seed that a failure has named.
-        Some(seed) => vec![Plan { seed, ..plan(seed) }],
-        None => seeds(default).map(plan).collect(),
+        Some(seed) => vec![plan(seed)],
+        None => seeds(default).map(nth_seed).map(plan).collect(),
     };
     for plan in plans {
         let Report { commands, acknowledged, not_applied, unknown, recovery, simulated: time, .. } =
@@ -99,19 +103,19 @@ fn same_seed_same_history() {
 /// Every fifth seed. The others are an extended test.
 #[test]
 fn no_lost_ack() {
-    simulate_seeds(6, |seed| Plan::everything(5 * seed));
+    simulate_chosen_seeds(6, |n| 5 * n, Plan::everything);
 }
 
 #[test]
 #[ignore = "extended"]
 fn no_lost_ack_with_the_other_seeds() {
-    simulate_seeds(24, |seed| Plan::everything(seed + seed / 4 + 1));
+    simulate_chosen_seeds(24, |n| n + n / 4 + 1, Plan::everything);
 }
 
 /// Short and long simulation runs on 1 to 7 nodes. `make sim` and `make storms` execute many more of these.
 #[test]
 fn no_promise_is_broken() {
-    simulate_seeds(6, |seed| Plan::drawn(2 * seed));
+    simulate_chosen_seeds(6, |n| 2 * n, Plan::drawn);
 }
 
 /// With one log, with three, and while slots migrate. The clocks are right, so expiry times are checked too.
@@ -191,7 +195,7 @@ fn a_command_that_meets_another_lock_has_no_new_timeout() {
 #[test]
 #[ignore = "extended"]
 fn no_promise_is_broken_odd() {
-    simulate_seeds(6, |seed| Plan::drawn(2 * seed + 1));
+    simulate_chosen_seeds(6, |n| 2 * n + 1, Plan::drawn);
 }
 
 #[test]
