@@ -18,7 +18,7 @@ def servers():
     s.stop()
 
 
-@pytest.mark.extended_except("bitmaps-3", "dump-3", "geo-3", "hashes-3", "lists-3", "scripts-3", "sets-3", "sorted_sets-3", "streams-3")
+@pytest.mark.extended_except("*-3", "sorted_sets-2")
 @pytest.mark.parametrize("protocol", [2, 3])
 @pytest.mark.parametrize("name", FAMILIES)
 def test_replies_are_those_of_redis(servers, name, protocol):

@@ -73,7 +73,7 @@ def test_a_release_that_reuses_older_values_can_become_a_region(tmp_path):
     assert container(plain["StatefulSet", "shop"])["readinessProbe"]["httpGet"]["path"] == "/health/ready?wait-for-indexes=120"
 
 
-@pytest.mark.extended
+@pytest.mark.extended_except("*stored in a ConfigMap")
 @pytest.mark.parametrize(
     ("values", "message"),
     [

@@ -122,7 +122,7 @@ REFUSED = [
 ]
 
 
-@pytest.mark.extended
+@pytest.mark.extended_except("*conflicts with tls.authClients")
 @pytest.mark.parametrize(("values", "message"), REFUSED)
 def test_a_value_that_cannot_be_applied_is_named(rendered, values, message):
     with pytest.raises(AssertionError) as refused:
@@ -168,7 +168,7 @@ def test_numbers_and_booleans_arrive_unchanged(rendered):
     assert secret(objects, "password") == "0" and {"maxmemory": 2**63 - 1, "zone": "1.10"}.items() <= parameters(objects).items()
 
 
-@pytest.mark.extended
+@pytest.mark.extended_except("--set-string*")
 @pytest.mark.parametrize(
     "values",
     [

@@ -25,7 +25,6 @@ def test_the_service_is_understood(tmp_path):
     assert said.returncode == 0 and not ours, said.stderr
 
 
-@pytest.mark.extended
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="no promtool: run tests/install-tools")
 def test_alerts_come_when_they_should():
     assert "SUCCESS" in run("promtool", "check", "rules", DEPLOY / "prometheus" / "alerts.yml")

@@ -432,9 +432,16 @@ fn no_pair_of_set_or_hash_writes_loses_one_unlisted() {
 }
 
 #[test]
-#[ignore = "extended"]
 fn no_pair_of_sorted_set_writes_loses_one_unlisted() {
-    TYPES[5..7].iter().for_each(|(families, create)| check_type(families, create));
+    let (families, create) = TYPES[5];
+    check_type(families, create);
+}
+
+#[test]
+#[ignore = "extended"]
+fn no_pair_of_geo_writes_loses_one_unlisted() {
+    let (families, create) = TYPES[6];
+    check_type(families, create);
 }
 
 #[test]
