@@ -67,7 +67,7 @@ build: ## target/release/quorate: the binary that `cargo install` builds
 	cargo build --release --locked -p quorate
 
 optimized: ## target/optimized/quorate: the fastest binary, with line tables, for packages and the image
-	@./tests/prerequisites build
+	@./tests/prerequisites optimized
 	LLVM="$(LLVM)" ./deploy/optimize
 
 ifeq ($(origin BINARY),file)
@@ -196,10 +196,10 @@ coverage: ## line coverage of log, replica and cluster by the Rust tests and 60 
 	$(LLVM)/llvm-cov export -format=lcov -instr-profile $(COVERAGE)/all.profdata \
 		$$(sed 's/^/-object /' $(COVERAGE)/programs) | ./tests/coverage.py $(MISSED) 85 log replica cluster
 
-e2e: programs tools ## process tests with real clients; select some with TESTS=tests/security
+e2e: tools programs ## process tests with real clients; select some with TESTS=tests/security
 	$(PYTEST) -m "$(MARKS)" $(TESTS)
 
-e2e-extended: programs tools ## the process tests marked `extended`
+e2e-extended: tools programs ## the process tests marked `extended`
 	$(PYTEST) -m extended $(TESTS)
 
 sharded: ## e2e with four shards in every cluster, in both layouts
@@ -214,17 +214,17 @@ sharded-separate: ## each shard has its own log
 release-e2e: optimized ## e2e with the binary of the packages, including the tests marked `extended`
 	QUORATE_BINARY=$(abspath target/optimized/quorate) $(MAKE) e2e MARKS=
 
-failover: build tools ## writes pause for less than 1 s after each of 20 kills, stops and partitions of the leader; needs an idle machine
+failover: tools build ## writes pause for less than 1 s after each of 20 kills, stops and partitions of the leader; needs an idle machine
 	QUORATE_BINARY=$(abspath $(BINARY)) .venv/bin/pytest -q --long tests/raft/test_failover.py tests/raft/test_partition.py::test_cut_of_the_leader
 
-small: build tools ## memory-exhaustion tests against nodes limited to 1 GB each (needs root)
+small: tools build ## memory-exhaustion tests against nodes limited to 1 GB each (needs root)
 	QUORATE_BINARY=$(abspath tests/limited) .venv/bin/pytest -q -n 2 tests/memory/test_hostile_clients.py tests/memory/test_client_memory.py \
 		tests/memory/test_queue_memory.py tests/commands/test_scripts.py
 
-transfer: build tools ## live import from Redis and Valkey, and replication to them, at 5,000 writes per second
+transfer: tools build ## live import from Redis and Valkey, and replication to them, at 5,000 writes per second
 	QUORATE_BINARY=$(abspath $(BINARY)) QUORATE_LONG=1 .venv/bin/pytest -q -rP tests/migration/test_transfer.py -k "live_move or replicas_of"
 
-upgrade: programs tools $(QUORATE_RELEASED) ## the last release and this build in one cluster, and alternately on one data directory
+upgrade: tools programs $(QUORATE_RELEASED) ## the last release and this build in one cluster, and alternately on one data directory
 	QUORATE_BINARY=$(abspath target/debug/quorate) QUORATE_RELEASED=$(QUORATE_RELEASED) .venv/bin/pytest -q tests/upgrade \
 		tests/deploy/test_kubernetes.py::test_a_release_of_the_released_chart_and_binary_is_upgraded
 
@@ -239,7 +239,7 @@ $(abspath target)/released/%/target/release/quorate:
 	test -d target/released/$* || { git worktree prune && git worktree add --detach target/released/$* $*; }
 	cd target/released/$* && cargo build --release --locked -p quorate
 
-bench: build tools ## compare with Redis with two asynchronous replicas
+bench: tools build ## compare with Redis with two asynchronous replicas
 	$(PYTHON) bench/compare.py
 
 tools:

@@ -37,6 +37,7 @@ def test_a_cluster_starts_without_a_client(tmp_path):
         ("cluster", {"rustc": "rustc 1.63.0"}, ["found rustc 1.63.0"]),
         ("demo", {"cc": None}, ["build-essential"]),
         ("build", {"cc": None}, ["build-essential"]),
+        ("dist", {"python3": None}, ["Python 3"]),
         ("test", {"python3": "Python 3.9.2", "node": "v20.3.1"}, ["Python 3.11", "Node 20.4"]),
         ("test-extended", {"python3": None, "npm": None}, ["Python 3.11", "npm"]),
     ],

@@ -16,7 +16,6 @@ def test_the_tutorial_works_as_printed(make_cluster):
         page.skip("make cluster", "it would compile another binary")
         page.skip("make test", "it runs this test")
         page.skip("cargo install", "the binary under test is built already")
-        page.skip("alias quorate", "the binary under test is on PATH")
         page.section("Start the first node")
         page.section("Add two nodes")
         one, two, three = page.servers
