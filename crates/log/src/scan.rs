@@ -16,6 +16,8 @@ use crate::segment::{SEGMENT_HEADER_BYTES, SegmentId};
 
 /// The size of one read, and the most that a corrupt length field can make recovery allocate.
 const WINDOW_BYTES: usize = 1 << 20;
+/// How many bytes one comparison checks for zeros.
+const BLOCK_BYTES: usize = 4096;
 
 /// A buffered file reader.
 pub(crate) struct Reader<'a> {
@@ -74,13 +76,21 @@ impl<'a> Reader<'a> {
         while at < self.len {
             let piece = (self.len - at).min(WINDOW_BYTES as u64) as usize;
             let Some(bytes) = self.bytes(at, piece)? else { break };
-            if let Some(last) = bytes.iter().rposition(|byte| *byte != 0) {
+            if let Some(last) = last_nonzero(&bytes) {
                 end = at + last as u64 + 1;
             }
             at += piece as u64;
         }
         Ok(end)
     }
+}
+
+/// The position of the last nonzero byte. Most of a preallocated segment is zero, so this skips whole blocks first.
+fn last_nonzero(bytes: &[u8]) -> Option<usize> {
+    static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
+    let (number, block) =
+        bytes.chunks(BLOCK_BYTES).enumerate().rfind(|(_, block)| **block != ZEROS[..block.len()])?;
+    Some(number * BLOCK_BYTES + block.iter().rposition(|byte| *byte != 0)?)
 }
 
 /// Reads `len` bytes, fewer only at the end of the file.
@@ -309,4 +319,23 @@ fn group_at(reader: &Reader<'_>, id: SegmentId, magic_at: u64) -> io::Result<Opt
             header.tag == RecordType::Group && header.payload_crc == crc32c::crc32c(payload)
         });
     Ok(valid.then_some((mark, offset)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{BLOCK_BYTES, last_nonzero};
+
+    #[test]
+    fn the_last_nonzero_byte_is_found_at_each_block_boundary() {
+        let edges =
+            [0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 1, 2 * BLOCK_BYTES, 2 * BLOCK_BYTES + 1];
+        for len in edges {
+            let mut bytes = vec![0; len];
+            assert_eq!(last_nonzero(&bytes), None, "{len} zeros");
+            for at in edges.into_iter().filter(|at| *at < len) {
+                bytes[at] = 1;
+                assert_eq!(last_nonzero(&bytes), Some(at), "in {len} bytes");
+            }
+        }
+    }
 }
