@@ -5,6 +5,8 @@
 PYTHON ?= python3
 BINARY := target/release/quorate
 export PATH := $(CURDIR)/.tools/bin:$(PATH)
+# Container images often set this. Each Python process of the tests would then compile its modules again.
+unexport PYTHONDONTWRITEBYTECODE
 
 # Cargo resolves dependency features from the packages that a command names, and compiles each feature set separately. To share one
 # build, every test command names all packages and at least one test or example.
@@ -49,7 +51,8 @@ RELEASED := $(lastword $(RELEASES))
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
 .PHONY: demo cluster build optimized dist tuning check test test-extended test-all programs test-programs lint style workflows clippy doc deny advisories \
-	quick unit unit-extended e2e e2e-extended sharded sharded-shared sharded-separate release-e2e failover small transfer upgrade upgrades golden bench tools \
+	quick unit unit-extended e2e e2e-extended sharded sharded-shared sharded-separate release-e2e failover small transfer upgrade upgrades golden bench \
+	tools extended-tools bytecode \
 	simulator sim operator soak storms few-seeds operator-groups operator-seeds operator-bugs instructions fuzzers fuzz coverage
 
 demo: ## start a cluster, kill its leader under load, and check that no write was lost
@@ -85,7 +88,7 @@ check: ## formatting, linters and the command tests
 	@$(PHASES) tools +style clippy quick
 
 test: ## a check of every promise, feature and released format, within the budget of docs/internals/build.md; CI runs this
-	@$(PHASES) --budget tests/budgets/test.json +programs tools style deny wait test-programs clippy e2e unit
+	@$(PHASES) --budget tests/budgets/test.json +programs tools style deny bytecode wait test-programs clippy e2e unit
 
 test-extended: ## the tests marked `extended`: full sizes, most libraries, more seeds, and the runs with injected bugs
 	@$(PHASES) --budget tests/budgets/test-extended.json +programs tools wait test-programs simulator +few-seeds +unit-extended e2e-extended
@@ -196,10 +199,11 @@ coverage: ## line coverage of log, replica and cluster by the Rust tests and 60 
 	$(LLVM)/llvm-cov export -format=lcov -instr-profile $(COVERAGE)/all.profdata \
 		$$(sed 's/^/-object /' $(COVERAGE)/programs) | ./tests/coverage.py $(MISSED) 85 log replica cluster
 
-e2e: tools programs ## process tests with real clients; select some with TESTS=tests/security
+# With MARKS= it also runs the extended tests.
+e2e: tools programs $(if $(MARKS),,extended-tools) ## process tests with real clients; select some with TESTS=tests/security
 	$(PYTEST) -m "$(MARKS)" $(TESTS)
 
-e2e-extended: tools programs ## the process tests marked `extended`
+e2e-extended: extended-tools programs ## the process tests marked `extended`
 	$(PYTEST) -m extended $(TESTS)
 
 sharded: ## e2e with four shards in every cluster, in both layouts
@@ -244,3 +248,10 @@ bench: tools build ## compare with Redis with two asynchronous replicas
 
 tools:
 	./tests/install-tools
+
+extended-tools:
+	./tests/install-tools search-libraries
+
+# Caches the bytecode of the tests. Otherwise each worker of pytest would compile all of them.
+bytecode: tools
+	.venv/bin/pytest -qq --collect-only tests >/dev/null

@@ -8,6 +8,7 @@ from differential.driver import Servers, describe, new_run
 
 NOT_FAMILIES = {"driver", "run", "words"}
 FAMILIES = sorted(m.name for m in pkgutil.iter_modules(differential.__path__) if m.name not in NOT_FAMILIES)
+COSTLY = ["hyperloglog"]
 STEPS = 50_000 if os.environ.get("QUORATE_LONG") else 3000
 
 
@@ -20,10 +21,19 @@ def servers():
 
 @pytest.mark.extended_except("*-3", "sorted_sets-2")
 @pytest.mark.parametrize("protocol", [2, 3])
-@pytest.mark.parametrize("name", FAMILIES)
+@pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.extended] if name in COSTLY else []) for name in FAMILIES])
 def test_replies_are_those_of_redis(servers, name, protocol):
+    compare(servers, name, protocol, STEPS)
+
+
+@pytest.mark.parametrize("name", COSTLY)
+def test_the_first_replies_of_a_costly_family_are_those_of_redis(servers, name):
+    compare(servers, name, 3, 500)
+
+
+def compare(servers, name, protocol, steps):
     run = new_run(servers, name, seed=protocol, protocol=protocol)
-    run.steps(STEPS)
+    run.steps(steps)
     run.close()
     assert not run.differences, "\n".join(describe(d) for d in run.differences[:5])
-    assert run.errors < STEPS / 2, "most commands should be sensible"
+    assert run.errors < steps / 2, "most commands should be sensible"

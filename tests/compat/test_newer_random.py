@@ -69,6 +69,7 @@ def grammar(server):
     return {(name, token) for name, doc in commands(server.call("COMMAND", "DOCS").value) for token in [None, *tokens(doc.get("arguments", []))]}
 
 
+@pytest.mark.extended
 def test_no_newer_command_or_option_is_left_out(node, servers):
     older = start("redis72", node.port)
     try:

@@ -158,7 +158,7 @@ def names(prefix, count, size):
 # Subscriptions.
 
 
-@pytest.mark.extended_except("SUBSCRIBE")
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE"])
 def test_a_flood_of_subscriptions_by_one_client(cluster, attack, long, command):
     count, size = (1_200_000, 100) if long else (40_000, 8_000)

@@ -13,7 +13,7 @@ EXAMPLE = "examples/agent/refund.py"
 QUESTION = "Refund 40 EUR? (yes/no)"
 RESULT = ["assessed approved paid", "checkpoints: 5"]
 
-pytestmark = [pytest.mark.slow_elections, pytest.mark.skipif(not PYTHON.exists(), reason="no LangGraph: tests/install-tools installs it")]
+pytestmark = [pytest.mark.slow_elections, pytest.mark.skipif(not PYTHON.exists(), reason="no LangGraph: tests/install-tools search-libraries")]
 
 
 class Program:
@@ -39,6 +39,7 @@ class Program:
         return self.lines()
 
 
+@pytest.mark.extended
 def test_the_libraries_continue_after_the_leader_is_killed(cluster, tmp_path):
     leader = cluster.leader()
     survivors = cluster.others(leader)

@@ -14,6 +14,7 @@ from test_torture import broken, result, torture, verdicts
 NOBODY = 65534
 # A name of the tool's file systems, as /proc/mounts shows them.
 SOURCE = "quorate-torture"
+POWER_LOSSES = ["--seconds", "15", "--faults", "power-loss", "--seed", "5"]
 
 
 def why_not():
@@ -40,30 +41,29 @@ def said(folder):
 
 
 @needs_disks
-def test_a_power_loss_loses_nothing_and_without_fsync_it_does(tmp_path, figures):
-    """The same attack twice. A checker that finds nothing on disks that lie proves nothing."""
-    attack = ["--seconds", "15", "--faults", "power-loss", "--seed", "5"]
-    code, report = result(torture(tmp_path / "honest", *attack))
+def test_a_power_loss_loses_nothing(tmp_path, figures):
+    code, report = result(torture(tmp_path / "honest", *POWER_LOSSES))
     assert (code, broken(report), report["operations"]["lost"]) == (0, set(), 0), report["verdicts"]
     what = [fault["what"] for fault in faults(tmp_path / "honest")]
     assert any("all nodes" in text for text in what) and any("node " in text for text in what), what
     assert report["operations"]["unique_acknowledged"] > 50, report["operations"]
     assert set(report["faults"]) == {"power-loss"}
+    figures(power_losses=report["faults"]["power-loss"], lost=report["operations"]["lost"])
+    shutil.rmtree(tmp_path / "honest")
 
-    code, lying = result(torture(tmp_path / "lying", *attack, "--ignore-fsync"))
+
+@pytest.mark.extended
+@needs_disks
+def test_without_fsync_a_power_loss_loses_writes(tmp_path, figures):
+    """The same faults. A checker that finds nothing on disks that ignore fsync proves nothing."""
+    code, lying = result(torture(tmp_path / "lying", *POWER_LOSSES, "--ignore-fsync"))
     assert code == 1
     assert "no-lost-ack" in broken(lying), lying["verdicts"]
     assert lying["operations"]["lost"] > 0
     assert "--ignore-fsync" in (tmp_path / "lying" / "README.txt").read_text()
     assert list((tmp_path / "lying").glob("node-1/disk/data/log/*.log")), "the data stay for whoever looks"
-    figures(
-        power_losses=report["faults"]["power-loss"],
-        lost=report["operations"]["lost"],
-        lost_without_fsync=lying["operations"]["lost"],
-        of=lying["operations"]["unique_acknowledged"],
-    )
-    for name in ("honest", "lying"):
-        shutil.rmtree(tmp_path / name)
+    figures(lost=lying["operations"]["lost"], of=lying["operations"]["unique_acknowledged"])
+    shutil.rmtree(tmp_path / "lying")
 
 
 @pytest.mark.extended

@@ -185,7 +185,17 @@ const SCRIPTS: [&str; 3] = [
 
 #[test]
 fn random_batches_of_all_families_have_the_serial_result() {
-    for seed in 0..8 {
+    compare_random_batches(0..2);
+}
+
+#[test]
+#[ignore = "extended"]
+fn random_batches_have_the_serial_result_with_more_seeds() {
+    compare_random_batches(2..8);
+}
+
+fn compare_random_batches(seeds: std::ops::Range<u64>) {
+    for seed in seeds {
         let (mut replicas, mut lines, mut used) = (Replicas::new(seed, 3), Lines::new(seed), 0);
         let mut snapshots = <[Vec<u8>; 3]>::default();
         for entry in 0..150 {

@@ -213,9 +213,22 @@ fn used_and_fresh(scripts: u32) -> (Replica, Replica) {
 
 #[test]
 fn memory_and_steps_are_the_same_whatever_an_interpreter_has_run() {
-    let (mut used, mut fresh) = used_and_fresh(10_000);
-    // The script keeps ARGV[1] strings of 100 kB, and writes once for each.
-    let keeps = "local t = {} for i = 1, tonumber(ARGV[1]) do t[i] = string.rep(string.char(i % 251, i % 7), 50000) .. i redis.call('incr', 'n') end return #t";
+    compare_limits(1000, "i .. filler .. i");
+}
+
+#[test]
+#[ignore = "extended"]
+fn memory_and_steps_are_the_same_after_many_scripts_that_repeat_strings() {
+    compare_limits(10_000, "string.rep(string.char(i % 251, i % 7), 50000) .. i");
+}
+
+/// `piece` is a Lua expression for string number `i`, of 100 kB.
+fn compare_limits(scripts: u32, piece: &str) {
+    let (mut used, mut fresh) = used_and_fresh(scripts);
+    // The script keeps ARGV[1] pieces, and writes once for each.
+    let keeps = &format!(
+        "local t, filler = {{}}, string.rep('x', 100000) for i = 1, tonumber(ARGV[1]) do t[i] = {piece} redis.call('incr', 'n') end return #t"
+    );
     let count = |replica: &mut Replica| {
         let text = replica.read(0, "GET n", replica.time_ms).unwrap();
         text.trim_matches('"').parse::<usize>().unwrap_or(0)

@@ -6,6 +6,7 @@
 mod common;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 
@@ -428,12 +429,12 @@ fn contents(log: &Log) -> Shards {
     without_empty(&shards)
 }
 
-fn seeds(name: &str, count: u64, history: impl Fn(u64)) {
+fn seeds(name: &str, seeds: Range<u64>, history: impl Fn(u64)) {
     if let Ok(seed) = std::env::var("QUORATE_LOG_SEED") {
         return history(seed.parse().unwrap());
     }
     let more: u64 = std::env::var("QUORATE_LOG_SEEDS").map_or(1, |times| times.parse().unwrap());
-    for seed in 0..count * more {
+    for seed in seeds.start..seeds.end * more {
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| history(seed)));
         assert!(outcome.is_ok(), "{name}: seed {seed}");
     }
@@ -441,50 +442,54 @@ fn seeds(name: &str, count: u64, history: impl Fn(u64)) {
 
 #[test]
 fn crashes_lose_nothing_that_was_complete_and_revive_nothing_that_was_cut() {
-    seeds("crashes", 400, |seed| {
-        let mut world = World::new(seed);
-        for _ in 0..6 {
-            for _ in 0..world.rng.below(60) {
-                world.request();
-                world.step();
-            }
-            if world.rng.percent(30) {
-                world.disk.settle();
-            }
-            world.restart();
-            world.check_reads();
+    seeds("crashes", 0..100, crash_and_restart);
+}
+
+fn crash_and_restart(seed: u64) {
+    let mut world = World::new(seed);
+    for _ in 0..6 {
+        for _ in 0..world.rng.below(60) {
+            world.request();
+            world.step();
         }
-    });
+        if world.rng.percent(30) {
+            world.disk.settle();
+        }
+        world.restart();
+        world.check_reads();
+    }
 }
 
 #[test]
 fn a_failed_write_or_fsync_stops_everything_and_still_loses_nothing() {
-    seeds("faults", 300, |seed| {
-        let mut world = World::new(seed);
-        for _ in 0..4 {
-            let fault = if world.rng.percent(60) { "sync" } else { "write" };
-            let nth = world.rng.below(40);
-            world.disk.fail(fault, nth);
-            for _ in 0..world.rng.below(80) {
-                world.request();
-                world.step();
-            }
-            world.disk.settle();
-            let failed_before = world.log.failed().is_some();
-            let done = world.done(|_| ());
-            world.log.sync(done);
-            world.disk.settle();
-            let failed = world.log.failed().is_some();
-            assert!(failed || !failed_before);
-            assert_eq!(failed, world.completed.lock().unwrap().failed, "after a failure every request fails");
-            world.restart();
+    seeds("faults", 0..75, fail_and_restart);
+}
+
+fn fail_and_restart(seed: u64) {
+    let mut world = World::new(seed);
+    for _ in 0..4 {
+        let fault = if world.rng.percent(60) { "sync" } else { "write" };
+        let nth = world.rng.below(40);
+        world.disk.fail(fault, nth);
+        for _ in 0..world.rng.below(80) {
+            world.request();
+            world.step();
         }
-    });
+        world.disk.settle();
+        let failed_before = world.log.failed().is_some();
+        let done = world.done(|_| ());
+        world.log.sync(done);
+        world.disk.settle();
+        let failed = world.log.failed().is_some();
+        assert!(failed || !failed_before);
+        assert_eq!(failed, world.completed.lock().unwrap().failed, "after a failure every request fails");
+        world.restart();
+    }
 }
 
 #[test]
 fn a_clean_end_is_found_clean_and_complete() {
-    seeds("clean", 100, |seed| {
+    seeds("clean", 0..100, |seed| {
         let mut world = World::new(seed);
         for _ in 0..3 {
             for _ in 0..world.rng.below(60) {
@@ -508,81 +513,87 @@ fn a_clean_end_is_found_clean_and_complete() {
     });
 }
 
-/// Flips one random bit and restarts. Recovery must report the flip unless it had no effect.
 #[test]
 fn a_flipped_bit_is_reported_or_without_effect_and_never_gives_wrong_data() {
-    seeds("flips", 600, |seed| {
-        let mut world = World::new(seed);
-        for round in 0..3 {
-            for _ in 0..20 + world.rng.below(60) {
-                world.request();
-                world.step();
-            }
-            let clean = world.rng.percent(30);
-            if clean {
-                let acts = world.acts.len();
-                let done =
-                    world.done(move |completed| (completed.complete, completed.durable) = (acts, acts));
-                world.log.close_clean(done);
-                world.disk.settle();
-            }
-            world.disk.crash(&mut world.rng);
-            let files = world.disk.files();
-            let file = files[world.rng.below(files.len() as u64) as usize].clone();
-            let content = world.disk.content(&file);
-            let used = content.iter().rposition(|b| *b != 0).map_or(0, |last| last as u64 + 1);
-            let bit = world.rng.below(used * 8);
-            world.disk.flip(&file, bit);
-            let at = bit / 8;
+    seeds("flips", 0..150, flip_and_restart);
+}
 
-            let (log, recovery) =
-                Log::open(world.disk.clone(), Path::new(DIR), world.options.clone()).unwrap();
-            world.log = log;
-            let found = contents(&world.log);
-            for (shard, log) in &found {
-                for entry in log.entries.values() {
-                    let known = &world.history[&(*shard, entry.index, entry.term)];
-                    assert!(known.contains(entry), "round {round}: wrong data in {entry:?}");
-                }
-            }
-            if recovery.is_intact() {
-                // Only the clean-shutdown marker or an unacknowledged tail may be lost.
-                let least = world.completed.lock().unwrap().durable;
-                world.assert_is_prefix(&found, least, &recovery);
-            }
-            if let Some(damage) = recovery.damage.as_ref().filter(|d| d.below_durable) {
-                assert!(
-                    file == damage.file || damage.file.exists() || !recovery.is_intact(),
-                    "{damage} for {at}"
-                );
-                let refused = Arc::new(Mutex::new(None));
-                let answer = refused.clone();
-                let last = world.log.state(ShardId(0)).last.map_or(0, |l| l.0 + 1);
-                let entry = Entry { index: last, term: 99, kind: 0, payload: Bytes::new() };
-                let done = Box::new(move |r: std::io::Result<()>| *answer.lock().unwrap() = Some(r.is_err()));
-                world.log.append(ShardId(0), vec![entry], done);
-                assert_eq!(*refused.lock().unwrap(), Some(true), "a damaged log is read-only");
-                // After a kill before the discard, the same damage is reported again.
-                world.disk.kill(&mut world.rng);
-                let (log, again) =
-                    Log::open(world.disk.clone(), Path::new(DIR), world.options.clone()).unwrap();
-                assert_eq!(again.damage, recovery.damage);
-                world.log = log;
-                assert_eq!(contents(&world.log), found);
-                world.log.discard_damaged(Box::new(|r| r.unwrap()));
-                world.disk.settle();
-                world.disk.crash(&mut world.rng);
-                let (log, after) =
-                    Log::open(world.disk.clone(), Path::new(DIR), world.options.clone()).unwrap();
-                world.log = log;
-                assert!(after.discarded && after.damage.is_none(), "{after:?}");
-                assert_eq!(contents(&world.log), found);
-            }
-            world.suspect = true;
-            world.continue_from(found);
-            world.log.clear_suspicion(Box::new(|r| r.unwrap()));
-            world.disk.settle();
-            world.completed.lock().unwrap().votes.clear();
+/// Flips one random bit and restarts. Recovery must report the flip unless it had no effect.
+fn flip_and_restart(seed: u64) {
+    let mut world = World::new(seed);
+    for round in 0..3 {
+        for _ in 0..20 + world.rng.below(60) {
+            world.request();
+            world.step();
         }
-    });
+        let clean = world.rng.percent(30);
+        if clean {
+            let acts = world.acts.len();
+            let done = world.done(move |completed| (completed.complete, completed.durable) = (acts, acts));
+            world.log.close_clean(done);
+            world.disk.settle();
+        }
+        world.disk.crash(&mut world.rng);
+        let files = world.disk.files();
+        let file = files[world.rng.below(files.len() as u64) as usize].clone();
+        let content = world.disk.content(&file);
+        let used = content.iter().rposition(|b| *b != 0).map_or(0, |last| last as u64 + 1);
+        let bit = world.rng.below(used * 8);
+        world.disk.flip(&file, bit);
+        let at = bit / 8;
+
+        let (log, recovery) = Log::open(world.disk.clone(), Path::new(DIR), world.options.clone()).unwrap();
+        world.log = log;
+        let found = contents(&world.log);
+        for (shard, log) in &found {
+            for entry in log.entries.values() {
+                let known = &world.history[&(*shard, entry.index, entry.term)];
+                assert!(known.contains(entry), "round {round}: wrong data in {entry:?}");
+            }
+        }
+        if recovery.is_intact() {
+            // Only the clean-shutdown marker or an unacknowledged tail may be lost.
+            let least = world.completed.lock().unwrap().durable;
+            world.assert_is_prefix(&found, least, &recovery);
+        }
+        if let Some(damage) = recovery.damage.as_ref().filter(|d| d.below_durable) {
+            assert!(
+                file == damage.file || damage.file.exists() || !recovery.is_intact(),
+                "{damage} for {at}"
+            );
+            let refused = Arc::new(Mutex::new(None));
+            let answer = refused.clone();
+            let last = world.log.state(ShardId(0)).last.map_or(0, |l| l.0 + 1);
+            let entry = Entry { index: last, term: 99, kind: 0, payload: Bytes::new() };
+            let done = Box::new(move |r: std::io::Result<()>| *answer.lock().unwrap() = Some(r.is_err()));
+            world.log.append(ShardId(0), vec![entry], done);
+            assert_eq!(*refused.lock().unwrap(), Some(true), "a damaged log is read-only");
+            // After a kill before the discard, the same damage is reported again.
+            world.disk.kill(&mut world.rng);
+            let (log, again) = Log::open(world.disk.clone(), Path::new(DIR), world.options.clone()).unwrap();
+            assert_eq!(again.damage, recovery.damage);
+            world.log = log;
+            assert_eq!(contents(&world.log), found);
+            world.log.discard_damaged(Box::new(|r| r.unwrap()));
+            world.disk.settle();
+            world.disk.crash(&mut world.rng);
+            let (log, after) = Log::open(world.disk.clone(), Path::new(DIR), world.options.clone()).unwrap();
+            world.log = log;
+            assert!(after.discarded && after.damage.is_none(), "{after:?}");
+            assert_eq!(contents(&world.log), found);
+        }
+        world.suspect = true;
+        world.continue_from(found);
+        world.log.clear_suspicion(Box::new(|r| r.unwrap()));
+        world.disk.settle();
+        world.completed.lock().unwrap().votes.clear();
+    }
+}
+
+#[test]
+#[ignore = "extended"]
+fn crashes_faults_and_flips_with_more_seeds() {
+    seeds("crashes", 100..400, crash_and_restart);
+    seeds("faults", 75..300, fail_and_restart);
+    seeds("flips", 150..600, flip_and_restart);
 }

@@ -289,6 +289,7 @@ fn one_row_cannot_grow_without_bound() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn too_many_rows_are_an_error_but_can_be_counted() {
     let Fixture { index, options } = Fixture::rivers();
     let run = |line: &str| {

@@ -15,3 +15,7 @@ mod settings;
 mod shards;
 mod simulation;
 mod time_and_processes;
+
+// A simulation spends a tenth of its time in the system's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

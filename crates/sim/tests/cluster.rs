@@ -115,7 +115,7 @@ fn no_lost_ack_with_the_other_seeds() {
 /// Short and long simulation runs on 1 to 7 nodes. `make sim` and `make storms` execute many more of these.
 #[test]
 fn no_promise_is_broken() {
-    simulate_chosen_seeds(6, |n| 2 * n, Plan::drawn);
+    simulate_chosen_seeds(3, |n| 4 * n, Plan::drawn);
 }
 
 /// With one log, with three, and while slots migrate. The clocks are right, so expiry times are checked too.
@@ -194,8 +194,8 @@ fn a_command_that_meets_another_lock_has_no_new_timeout() {
 
 #[test]
 #[ignore = "extended"]
-fn no_promise_is_broken_odd() {
-    simulate_chosen_seeds(6, |n| 2 * n + 1, Plan::drawn);
+fn no_promise_is_broken_with_the_other_seeds() {
+    simulate_chosen_seeds(9, |n| n + n / 3 + 1, Plan::drawn);
 }
 
 #[test]

@@ -197,6 +197,7 @@ fn user_count_is_limited() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn total_rule_size_is_limited() {
     let mut acl = Acl::default();
     let pattern = |size: usize| format!("~{}", "x".repeat(size));

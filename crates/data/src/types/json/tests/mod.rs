@@ -101,6 +101,12 @@ const SEEDS: u64 = 200;
 
 #[test]
 fn random_paths_and_writes_agree_with_the_model() {
+    assert!((0..50).map(compare_with_model).sum::<usize>() > 4 * 50);
+}
+
+#[test]
+#[ignore = "extended"]
+fn random_paths_and_writes_agree_with_the_model_with_more_seeds() {
     assert!((0..SEEDS).map(compare_with_model).sum::<usize>() > 4 * SEEDS as usize);
 }
 

@@ -342,7 +342,18 @@ fn run(seed: u64) -> usize {
 
 #[test]
 fn shards_with_a_workspace_do_the_same_as_one_keyspace() {
-    let seeds = std::env::var("QUORATE_SEEDS").map_or(5, |n| n.parse().expect("QUORATE_SEEDS is a number"));
+    compare_with_one_keyspace(2);
+}
+
+#[test]
+#[ignore = "extended"]
+fn shards_with_a_workspace_do_the_same_with_more_seeds() {
+    compare_with_one_keyspace(5);
+}
+
+fn compare_with_one_keyspace(default_seeds: u64) {
+    let seeds = std::env::var("QUORATE_SEEDS")
+        .map_or(default_seeds, |n| n.parse().expect("QUORATE_SEEDS is a number"));
     let wide: usize = (0..seeds).map(run).sum();
     assert!(wide as u64 > 50 * seeds, "{wide} commands in several shards");
 }
