@@ -199,8 +199,7 @@ coverage: ## line coverage of log, replica and cluster by the Rust tests and 60 
 	$(LLVM)/llvm-cov export -format=lcov -instr-profile $(COVERAGE)/all.profdata \
 		$$(sed 's/^/-object /' $(COVERAGE)/programs) | ./tests/coverage.py $(MISSED) 85 log replica cluster
 
-# With MARKS= it also runs the extended tests.
-e2e: tools programs $(if $(MARKS),,extended-tools) ## process tests with real clients; select some with TESTS=tests/security
+e2e: $(if $(findstring not extended,$(MARKS)),tools,extended-tools) programs ## process tests with real clients; select some with TESTS=tests/security
 	$(PYTEST) -m "$(MARKS)" $(TESTS)
 
 e2e-extended: extended-tools programs ## the process tests marked `extended`
@@ -249,7 +248,7 @@ bench: tools build ## compare with Redis with two asynchronous replicas
 tools:
 	./tests/install-tools
 
-extended-tools:
+extended-tools: tools
 	./tests/install-tools search-libraries
 
 # Caches the bytecode of the tests. Otherwise each worker of pytest would compile all of them.

@@ -115,7 +115,8 @@ fn no_lost_ack_with_the_other_seeds() {
 /// Short and long simulation runs on 1 to 7 nodes. `make sim` and `make storms` execute many more of these.
 #[test]
 fn no_promise_is_broken() {
-    simulate_chosen_seeds(3, |n| 4 * n, Plan::drawn);
+    // Seed 4 has `everysec`, 6 has the load and faults for stale reads in a growing cluster, and 8 has three shards.
+    simulate_chosen_seeds(3, |n| 4 + 2 * n, Plan::drawn);
 }
 
 /// With one log, with three, and while slots migrate. The clocks are right, so expiry times are checked too.
@@ -195,7 +196,8 @@ fn a_command_that_meets_another_lock_has_no_new_timeout() {
 #[test]
 #[ignore = "extended"]
 fn no_promise_is_broken_with_the_other_seeds() {
-    simulate_chosen_seeds(9, |n| n + n / 3 + 1, Plan::drawn);
+    let others = || (0..).filter(|seed| ![4, 6, 8].contains(seed));
+    simulate_chosen_seeds(9, |n| others().nth(n as usize).expect("seeds do not end"), Plan::drawn);
 }
 
 #[test]

@@ -205,7 +205,6 @@ fn a_search_sees_writes_that_the_graph_lacks() {
 }
 
 #[test]
-#[ignore = "extended"]
 fn rebuilds_under_churn_keep_recall_and_bound_memory() {
     churn(None);
 }

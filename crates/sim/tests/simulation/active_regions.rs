@@ -379,12 +379,6 @@ pub(crate) fn run(seed: u64) -> (Duration, usize) {
 
 #[test]
 fn active_active_regions_keep_their_promises() {
-    // With this seed, a rebuild needs the last changesets of a removed region.
-    run(196);
-}
-
-#[test]
-#[ignore = "extended"]
-fn active_active_regions_keep_their_promises_with_another_seed() {
-    run(0);
+    // In the second one, a rebuild needs the last changesets of a removed region.
+    [0, 196].into_iter().for_each(|seed| _ = run(seed));
 }
