@@ -119,6 +119,16 @@ fn no_promise_is_broken() {
     simulate_chosen_seeds(3, |n| 4 + 2 * n, Plan::drawn);
 }
 
+/// The default layout of shards, which none of the seeds above draws.
+#[test]
+fn no_promise_is_broken_when_shards_share_a_log() {
+    simulate_chosen_seeds(
+        1,
+        |n| 3 + 4 * n,
+        |seed| Plan { shards: 3, shares_log: true, ..Plan::everything(seed) },
+    );
+}
+
 /// With one log, with three, and while slots migrate. The clocks are right, so expiry times are checked too.
 #[test]
 fn searches_see_every_acknowledged_write() {
