@@ -181,8 +181,8 @@ def test_a_job_frees_its_place_for_its_follow_up(app):
 @pytest.mark.parametrize("breaks", ["before", "during", "after"])
 def test_a_connection_that_breaks_after_watch_uses_no_attempt(app, relay, breaks):
     if breaks == "before" and app.client != "node":
-        # A health check would reconnect without an error.
-        app.connect_to(relay.address, discover=False, health_check_interval=0.001)
+        # A health check would reconnect without an error. With this interval, one is due before every command, also in the handshake.
+        app.connect_to(relay.address, discover=False, health_check_interval=1e-9)
     app.add("a", "execute", watch=f"{app.prefix}key", barrier="commit")
     app.worker("--queues", app.work)
     app.wait_event("a")

@@ -99,7 +99,7 @@ class NodeConnection:
         return self.runtime.drive(self._open())
 
     def on_connect_check_health(self, check_health: bool = True) -> Any:
-        return self.runtime.drive(self._handshake(check_health))
+        return self.runtime.drive(self._handshake())
 
     def send_packed_command(self, command: Any, check_health: bool = True) -> Any:
         return self.runtime.drive(self._send(command, check_health))
@@ -124,9 +124,10 @@ class NodeConnection:
         _connections.get()[id(self)] = self
         return socket
 
-    async def _handshake(self, check_health: bool) -> None:
+    async def _handshake(self) -> None:
         try:
-            await self.runtime.resolve(self._base.on_connect_check_health(check_health=check_health))
+            # redis-py's asyncio handshake pipelines its commands. A health check between them would take their replies for its own.
+            await self.runtime.resolve(self._base.on_connect_check_health(check_health=False))
             if self.nodes.should_discover(self.node) and not self.probed_node and not self.nodes.learn(self.node, await self._cluster_nodes()):
                 raise redis.ResponseError("it is not a node of this cluster")
         except (redis.ResponseError, redis.AuthenticationError) as error:
