@@ -2,6 +2,7 @@
 
 import contextlib
 import http.client
+import itertools
 import json
 import re
 import shutil
@@ -24,11 +25,17 @@ def program() -> str | None:
     return str(ours) if ours.exists() else shutil.which("weed")
 
 
+def sockets_of(port: int) -> list[Path]:
+    """SeaweedFS listens on Unix sockets that are named after its ports. It cannot replace one that another user has left."""
+    return list(Path("/tmp").glob(f"seaweedfs-*-{port}.sock"))
+
+
 @contextlib.contextmanager
 def store(folder: Path, ports: Iterator[int]) -> Iterator[int]:
     """Runs one with an empty bucket; gives its port."""
     folder.mkdir()
-    master, volume, filer, s3, *inner = (next(ports) for _ in range(8))
+    own_ports = list(itertools.islice((port for port in ports if not sockets_of(port)), 8))
+    master, volume, filer, s3, *inner = own_ports
     credentials = [{"accessKey": KEYS["AWS_ACCESS_KEY_ID"], "secretKey": KEYS["AWS_SECRET_ACCESS_KEY"]}]
     identity = {"name": "tests", "credentials": credentials, "actions": ["Admin", "Read", "Write", "List", "Tagging"]}
     config = folder / "s3.json"
@@ -45,6 +52,9 @@ def store(folder: Path, ports: Iterator[int]) -> Iterator[int]:
             yield s3
         finally:
             process.kill()
+            process.wait()
+            for path in itertools.chain.from_iterable(map(sockets_of, own_ports)):
+                path.unlink()
 
 
 class Faulty(ThreadingHTTPServer):
