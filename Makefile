@@ -26,6 +26,8 @@ PHASES = ./tests/prerequisites test && MAKE=$(MAKE) ./tests/phases
 
 # Options of `quorate dev` for `make cluster`, such as ARGS="--port 8001".
 ARGS :=
+# USearch compiles its C++ code with -O3 and -g1 in every profile. CXXFLAGS follows those options, and so overrides them.
+BUILD_DEMO = CXXFLAGS="-O0 -g0 $${CXXFLAGS:-}" cargo build --profile demo --locked -p quorate
 
 # `make dist` writes to DIST. PARTS selects some of archive, deb, chart, wheel and npm.
 DIST := target/dist
@@ -57,12 +59,12 @@ QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate
 
 demo: ## start a cluster, kill its leader under load, and check that no write was lost
 	@./tests/prerequisites build
-	cargo build --profile demo --locked -p quorate
+	$(BUILD_DEMO)
 	target/demo/quorate demo
 
 cluster: ## three unoptimized nodes on ports 7001 to 7003, with their data in quorate-dev; Ctrl-C stops them
 	@./tests/prerequisites cluster
-	cargo build --profile demo --locked -p quorate
+	$(BUILD_DEMO)
 	target/demo/quorate dev $(ARGS)
 
 build: ## target/release/quorate: the binary that `cargo install` builds
