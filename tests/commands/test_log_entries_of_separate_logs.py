@@ -40,22 +40,35 @@ def entries(node):
     return sum(node.digest(log)[0] for log in range(LOGS))
 
 
+def prepare(connection, keys, request):
+    """Caches the request's scripts, and waits until the node has released the locks on `keys`.
+
+    A read that finds a key locked takes locks itself, and the next read can find those. The number of such reads depends on the disk's speed.
+    """
+    connection.pipeline(request)
+    connection.call("WATCH", *keys)
+    connection.call("UNWATCH")
+
+
 @pytest.mark.extended_except("*-3")
 @pytest.mark.parametrize("count", [1, LOGS])
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_a_request_that_cannot_write_takes_no_entry(nodes, keys, kind, count):
     for node in nodes:
         with node.connect() as connection:
+            prepare(connection, keys, REQUESTS[kind](keys[:count]))
             before = entries(node)
             assert [connection.pipeline(REQUESTS[kind](keys[:count]))[-1] for _ in range(100)] == [[b"0"] * count] * 100
             assert entries(node) - before <= 30
 
 
 def test_a_pipeline_of_such_scripts_takes_no_entry(nodes, keys):
+    request = [command for key in keys for command in (("EVAL_RO", MGET, 1, key), ("MGET", key))]
     with nodes[1].connect() as connection:
+        prepare(connection, keys, request)
         before = entries(nodes[1])
         for _ in range(100):
-            assert connection.pipeline([command for key in keys for command in (("EVAL_RO", MGET, 1, key), ("MGET", key))]) == [[b"0"]] * 2 * LOGS
+            assert connection.pipeline(request) == [[b"0"]] * 2 * LOGS
         assert entries(nodes[1]) - before <= 30
 
 
