@@ -41,13 +41,14 @@ def entries(node):
 
 
 def prepare(connection, keys, request):
-    """Caches the request's scripts, and waits until the node has released the locks on `keys`.
+    """Sends the request once to cache its scripts, and waits until the node has released the locks on `keys`. Returns the replies.
 
     A read that finds a key locked takes locks itself, and the next read can find those. The number of such reads depends on the disk's speed.
     """
-    connection.pipeline(request)
+    replies = connection.pipeline(request)
     connection.call("WATCH", *keys)
     connection.call("UNWATCH")
+    return replies
 
 
 @pytest.mark.extended_except("*-3")
@@ -56,7 +57,7 @@ def prepare(connection, keys, request):
 def test_a_request_that_cannot_write_takes_no_entry(nodes, keys, kind, count):
     for node in nodes:
         with node.connect() as connection:
-            prepare(connection, keys, REQUESTS[kind](keys[:count]))
+            assert prepare(connection, keys, REQUESTS[kind](keys[:count]))[-1] == [b"0"] * count
             before = entries(node)
             assert [connection.pipeline(REQUESTS[kind](keys[:count]))[-1] for _ in range(100)] == [[b"0"] * count] * 100
             assert entries(node) - before <= 30
@@ -65,7 +66,7 @@ def test_a_request_that_cannot_write_takes_no_entry(nodes, keys, kind, count):
 def test_a_pipeline_of_such_scripts_takes_no_entry(nodes, keys):
     request = [command for key in keys for command in (("EVAL_RO", MGET, 1, key), ("MGET", key))]
     with nodes[1].connect() as connection:
-        prepare(connection, keys, request)
+        assert prepare(connection, keys, request) == [[b"0"]] * 2 * LOGS
         before = entries(nodes[1])
         for _ in range(100):
             assert connection.pipeline(request) == [[b"0"]] * 2 * LOGS

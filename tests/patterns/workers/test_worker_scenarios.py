@@ -177,7 +177,7 @@ def test_a_job_frees_its_place_for_its_follow_up(app):
     assert (app.runs(), app.commits()) == (["a", "b"], {"a": 1, "b": 1})
 
 
-@pytest.mark.extended_except("*-during")
+@pytest.mark.extended_except("*-during", "asyncio-before")
 @pytest.mark.parametrize("breaks", ["before", "during", "after"])
 def test_a_connection_that_breaks_after_watch_uses_no_attempt(app, relay, breaks):
     if breaks == "before" and app.client != "node":
