@@ -119,13 +119,13 @@ fn no_promise_is_broken() {
     simulate_chosen_seeds(3, |n| 4 + 2 * n, Plan::drawn);
 }
 
-/// The default layout of shards, which none of the seeds above draws. The operator also switches to separate logs and back.
+/// The default layout of shards, which none of the seeds above draws. The operator also requests separate logs.
 #[test]
 fn no_promise_is_broken_when_shards_share_a_log() {
-    // Seed 2 has `always`, and 3 has `everysec`.
+    // Seed 3 has `everysec` and early requests. Seed 20 has `always`, and keeps one log for two thirds of the run.
     simulate_chosen_seeds(
         2,
-        |n| 2 + n,
+        |n| 3 + 17 * n,
         |seed| Plan { shards: 3, shares_log: true, ..Plan::everything(seed) },
     );
 }

@@ -84,7 +84,7 @@ impl Growth {
         self.clients.push(client);
     }
 
-    /// Checks that the remaining migrations complete. The cluster must be healthy.
+    /// Lifts the limits on migrations, so that the remaining ones can complete. The cluster must be healthy.
     pub(super) fn finish(&self, cluster: &mut SimCluster) {
         let line: Vec<_> =
             "CONFIG SET move-rate 1gb move-value-max 64mb".split(' ').map(str::as_bytes).collect();

@@ -73,7 +73,7 @@ pub(crate) struct Plan {
     pub(crate) seed: u64,
     pub nodes: usize,
     pub(crate) shards: usize,
-    /// The shards start in one log, and a restless operator splits and merges it.
+    /// The shards start in one log, and the operator asks to split and merge it.
     pub(crate) shares_log: bool,
     /// Among the nodes, unless these begin with an older version.
     pub(crate) witnesses: usize,
