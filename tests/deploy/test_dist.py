@@ -322,11 +322,12 @@ def job_result(worker, submit, node, directory):
 def test_the_wheel_runs_a_job(dist, node, home):
     run(sys.executable, "-m", "venv", "--without-pip", home / "venv")
     python = home / "venv/bin/python"
-    # pip finds the dependency installed, and needs no registry.
+    # pip finds the dependencies installed, and needs no registry. Before Python 3.11.3, redis-py requires async_timeout.
     (site,) = home.glob("venv/lib/python*/site-packages")
-    redis = importlib.metadata.distribution("redis")
-    for name in ("redis", f"redis-{redis.version}.dist-info"):
-        (site / name).symlink_to(redis.locate_file(name))
+    for package in ["redis", "async_timeout"] if sys.version_info < (3, 11, 3) else ["redis"]:
+        installed = importlib.metadata.distribution(package)
+        for name in (package, f"{package}-{installed.version}.dist-info"):
+            (site / name).symlink_to(installed.locate_file(name))
     run(sys.executable, "-m", "pip", "--python", python, "install", "--no-index", "--no-compile", "--no-cache-dir", dist / WHEEL)
     assert (site / "quorate/py.typed").exists() and list(site.glob(f"quorate-{VERSION}.dist-info/**/LICENSE"))
     (home / "tasks.py").write_text(TASKS_PY)
