@@ -181,9 +181,10 @@ few-seeds: simulator
 storms: instructions ## 100 simulation runs and the instruction counts
 	$(MAKE) sim SEEDS=100 FIRST=0
 
-instructions: ## fail if a command needs more CPU instructions than bench/instructions.txt records
+instructions: ## fail if a command needs more CPU instructions than bench/instructions.txt records, or than it is charged for
 	./tests/install-tools valgrind
 	./bench/instructions --check
+	./bench/charges
 
 fuzzers:
 	./fuzz/run build

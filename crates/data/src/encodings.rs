@@ -37,6 +37,8 @@ pub struct EncodingRules {
     pub hll_sparse_bytes_max: usize,
     /// RESTORE does not verify the checksum of a payload.
     pub skips_checksums: bool,
+    /// The most bytes that RESTORE may unpack from a payload, in addition to its fixed limits.
+    pub unpacked_bytes_max: usize,
 }
 
 impl EncodingRules {
@@ -77,6 +79,7 @@ impl EncodingRules {
             stream_node_entries_max: size("stream-node-max-entries"),
             hll_sparse_bytes_max: size("hll-sparse-max-bytes"),
             skips_checksums: false,
+            unpacked_bytes_max: usize::MAX,
         }
     }
 

@@ -22,6 +22,9 @@ impl CommandError {
     pub const NO_SUCH_KEY: Self = Self::fixed("ERR no such key");
     /// The leader has exceeded `maxmemory`.
     pub const OOM: Self = Self::fixed("OOM command not allowed when used memory > 'maxmemory'.");
+    /// A command would exceed the memory limit of its request.
+    pub const REQUEST_MEMORY: Self =
+        Self::fixed("OOM the command was not applied: it needs more memory than request-memory-max allows");
     /// The leader has fewer other voters than `min-replicas-to-write` requires.
     pub const NOREPLICAS: Self = Self::fixed("NOREPLICAS Not enough good replicas to write.");
     /// Source and destination are the same key.

@@ -71,6 +71,8 @@ pub struct Glob<'a> {
     ignore_case: bool,
     /// The remaining shared budget, in addition to the allowance of each match.
     budget: Cell<usize>,
+    /// The steps of all matches so far.
+    spent: Cell<usize>,
     /// The compiled pattern, built on first use.
     parts: OnceCell<Parts>,
 }
@@ -80,7 +82,7 @@ impl<'a> Glob<'a> {
     #[must_use]
     pub fn new(pattern: &'a [u8]) -> Self {
         let budget = Cell::new(SHARED_BUDGET + STEPS_PER_PATTERN_BYTE * pattern.len());
-        Self { pattern, ignore_case: false, budget, parts: OnceCell::new() }
+        Self { pattern, ignore_case: false, budget, spent: Cell::new(0), parts: OnceCell::new() }
     }
 
     /// Creates a pattern with the budget that a bounded pattern needs for `text` alone.
@@ -93,6 +95,12 @@ impl<'a> Glob<'a> {
     #[must_use]
     pub fn ignoring_case(pattern: &'a [u8]) -> Self {
         Self { ignore_case: true, ..Self::new(pattern) }
+    }
+
+    /// The steps of all matches so far, including one that was too complex.
+    #[must_use]
+    pub fn spent(&self) -> usize {
+        self.spent.get()
     }
 
     /// Whether all of `text` matches.
@@ -108,6 +116,7 @@ impl<'a> Glob<'a> {
         // Once backtracking has been too slow for this pattern, abandon it sooner.
         let quick = if self.parts.get().is_some() { allowed / 2 } else { allowed };
         let (found, steps) = match_backtracking(quick, self.pattern, text, self.ignore_case);
+        self.spent.update(|spent| spent + steps);
         self.spend(steps.saturating_sub(allowed))?;
         let Some(found) = found else { return self.matches_by_parts(text, allowed) };
         Ok(found)
@@ -117,10 +126,12 @@ impl<'a> Glob<'a> {
         if self.parts.get().is_none() {
             let can_be = self.pattern.len() <= PARTS_BYTES_MAX;
             self.spend(if can_be { COMPILE_STEPS_PER_BYTE * self.pattern.len() } else { usize::MAX })?;
+            self.spent.update(|spent| spent + COMPILE_STEPS_PER_BYTE * self.pattern.len());
         }
         let parts = self.parts.get_or_init(|| Parts::new(self.pattern, self.ignore_case));
         let mut steps = allowed + self.budget.get();
         let found = parts.matches(text, &mut steps);
+        self.spent.update(|spent| spent + allowed + self.budget.get() - steps);
         self.budget.set(steps.min(self.budget.get()));
         found
     }

@@ -113,6 +113,8 @@ pub struct Behaviour {
     pub has_module_types: bool,
     /// Search indexes can be defined, and flushes drop their definitions.
     pub has_search: bool,
+    /// Every command is charged for its work and its memory, and a request beyond its limits fails.
+    pub charges_commands: bool,
 }
 
 impl Behaviour {
@@ -169,6 +171,7 @@ impl Behaviour {
             identifies_jobs: eight,
             has_module_types: eight,
             has_search: eight,
+            charges_commands: level >= 9,
         }
     }
 }

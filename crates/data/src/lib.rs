@@ -2,7 +2,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`value`] | the value of a key |
+//! | [`value`], [`size`] | the value of a key, and its size for the charges of commands |
 //! | [`types`] | strings, lists, sets, hashes, sorted sets, streams, HyperLogLogs, JSON documents, filters, locks and job queues |
 //! | [`index_definition`] | the definition of a search index |
 //! | [`encodings`] | the settings that select an encoding |
@@ -27,6 +27,7 @@ pub mod number;
 pub mod packed;
 pub mod random;
 pub mod rdb;
+pub mod size;
 pub mod small_bytes;
 pub mod tree;
 pub mod types;

@@ -32,6 +32,7 @@ mod ziplist;
 
 use crc::{CRC_64_REDIS, Crc, Table};
 
+pub use self::reader::DECOMPRESSED_BYTES_MAX;
 use self::reader::Reader;
 use crate::encodings::EncodingRules;
 use crate::level::Behaviour;
@@ -231,7 +232,7 @@ fn put_numbered_footer(out: &mut Vec<u8>, version: u16) {
 /// Deserializes a payload. `rules` selects the in-memory encoding.
 pub fn restore(payload: &[u8], rules: &EncodingRules, level: &Behaviour) -> Result<Value, PayloadError> {
     let (value, family) = check_footer(payload, rules.skips_checksums, level).ok_or(PayloadError::Footer)?;
-    let mut reader = Reader::new(value, level.limits_decompression);
+    let mut reader = Reader::new(value, level.limits_decompression).within(rules.unpacked_bytes_max);
     load::take_value(&mut reader, rules, family, level).ok_or_else(|| PayloadError::from_reader(&reader))
 }
 

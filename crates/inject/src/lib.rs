@@ -227,6 +227,14 @@ bugs! {
     BackoffSuppressesSchedule,
     /// A transaction with ATOMIC keeps the effects of its other commands when one fails.
     FailedTransactionStays,
+    /// A command is not charged for the values that it reads and builds.
+    EstimateIgnored,
+    /// A transaction that exceeds a limit keeps the effects of its earlier commands.
+    TransactionHalfApplied,
+    /// An entry may use the free memory that the leader saw before it applied an earlier large write.
+    OutdatedMemoryStamp,
+    /// A script that moves to a dedicated interpreter is not charged again for the commands that it has called.
+    RepeatedScriptUncharged,
     /// A rollback keeps the bytes that a command has overwritten in a long string.
     StringEditNotUndone,
     /// QWAIT stays blocked when its queue is deleted.

@@ -181,6 +181,7 @@ impl State {
             memory_short: false,
             few_replicas: false,
             in_outage: false,
+            memory: quorate_keyspace::MemoryStamp::default(),
             synced: false,
         };
         let payload = batch.finish(&header);

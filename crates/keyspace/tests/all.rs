@@ -55,6 +55,7 @@ mod redis_replica;
 mod regions;
 mod replica;
 mod reply_limits;
+mod request_limits;
 mod rollback;
 mod scripting;
 mod search_indexes;

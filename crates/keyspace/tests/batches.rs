@@ -29,6 +29,7 @@ fn each_batch_of_a_gateway_takes_effect_once_and_in_order() {
         memory_short: false,
         few_replicas: false,
         in_outage: false,
+        memory: quorate_keyspace::MemoryStamp::default(),
         ..Header::default()
     };
     let mut apply = |start, epoch, seq| {

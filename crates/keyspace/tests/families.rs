@@ -105,6 +105,7 @@ impl Replicas {
             memory_short: false,
             few_replicas: false,
             in_outage: false,
+            memory: quorate_keyspace::MemoryStamp::default(),
         };
         let payload = batch.finish(&header);
         let index = self.steady.index() + 1;

@@ -199,6 +199,18 @@ const BUGS: &[(Bug, Test)] = &[
         Test::Rule(jobs::workers::a_bulk_retry_skips_jobs_whose_dependency_cannot_complete),
     ),
     (Bug::BackoffSuppressesSchedule, Test::Rule(jobs::workers::a_failing_run_does_not_delay_its_schedule)),
+    (
+        Bug::TransactionHalfApplied,
+        Test::Rule(crate::request_limits::a_transaction_beyond_a_limit_has_no_effect),
+    ),
+    (
+        Bug::OutdatedMemoryStamp,
+        Test::Rule(crate::request_limits::entries_in_flight_do_not_each_get_the_free_memory_of_the_host),
+    ),
+    (
+        Bug::RepeatedScriptUncharged,
+        Test::Rule(crate::request_limits::a_script_pays_the_same_in_a_dedicated_interpreter),
+    ),
     (Bug::StringEditNotUndone, Test::Rule(rollback::edits_of_long_strings_are_undone)),
     (
         Bug::FailedTransactionStays,

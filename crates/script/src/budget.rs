@@ -9,6 +9,9 @@ use super::{errors::CallError, log::LogBuffer, math::Drand48, redis::RegisteredF
 /// The error for a run that exceeds its budget.
 const TOO_LONG: &str = "ERR the script was ended: it took more steps than a script may take";
 
+/// [`TOO_LONG`] from cluster version 9 on.
+const BEYOND_STEPS_MAX: &str = "ERR the script was ended: it took more steps than a script may take (script-steps-max). Its earlier writes stay.";
+
 /// The error for exceeding the budget while a function library is being loaded.
 const LOAD_TOO_LONG: &str = "ERR FUNCTION LOAD timeout";
 
@@ -62,6 +65,11 @@ impl SharedState {
         self.budget.set(0);
     }
 
+    /// Ends the run at its next step, as if it had spent its whole budget.
+    pub fn exhaust(&self) {
+        _ = self.charge(self.remaining().saturating_add(1));
+    }
+
     /// Creates the state of a shared (`can_outgrow`) or a dedicated interpreter.
     pub(super) fn new(can_outgrow: bool, level: &'static Behaviour) -> Self {
         Self {
@@ -92,7 +100,11 @@ impl SharedState {
         if spent <= self.budget.get() && !self.has_outgrown() {
             return Ok(());
         }
-        let text = if self.loading.get() { LOAD_TOO_LONG } else { TOO_LONG };
+        let text = match self.loading.get() {
+            true => LOAD_TOO_LONG,
+            false if self.level.charges_commands => BEYOND_STEPS_MAX,
+            false => TOO_LONG,
+        };
         Err(CallError::raise(text.to_owned()))
     }
 

@@ -3,6 +3,7 @@
 //! A run that outgrows the shared interpreter is repeated in a dedicated one (see [`super::Interpreter::run`]). The commands that it has
 //! called have already taken effect. The second run therefore gets their recorded replies, and they are not executed again.
 
+use quorate_inject::{Bug, is_injected};
 use scoped_tls_hkt::{ReborrowMut, scoped_thread_local};
 
 use super::budget::SharedState;
@@ -68,6 +69,8 @@ pub(super) struct Replies {
     bytes: Vec<u8>,
     /// The end offset of each reply.
     ends: Vec<usize>,
+    /// The steps that each command was charged while it ran.
+    steps: Vec<u64>,
     /// During a replay, the index of the next recorded reply.
     replay_index: Option<usize>,
 }
@@ -78,6 +81,7 @@ impl Replies {
         self.bytes.clear();
         self.bytes.shrink_to(RECORDED_BYTES_MAX / 16);
         self.ends.clear();
+        self.steps.clear();
         self.replay_index = None;
     }
 
@@ -91,7 +95,9 @@ impl Replies {
         match &mut self.replay_index {
             None => {
                 let start = self.bytes.len();
+                let spent = shared.spent();
                 call(args, shared, &mut self.bytes);
+                self.steps.push(shared.spent() - spent);
                 self.ends.push(self.bytes.len());
                 let end = oversized_len(&self.bytes[start..]).map_or(self.bytes.len(), |bytes| start + bytes);
                 if end + self.ends.len() * REPLY_BYTES > RECORDED_BYTES_MAX {
@@ -101,6 +107,10 @@ impl Replies {
             }
             Some(n) if *n < self.ends.len() => {
                 let start = n.checked_sub(1).map_or(0, |before| self.ends[before]);
+                if shared.level.charges_commands && !is_injected(Bug::RepeatedScriptUncharged) {
+                    // Beyond the budget, the next charge ends the script.
+                    _ = shared.charge(self.steps[*n]);
+                }
                 *n += 1;
                 &self.bytes[start..self.ends[*n - 1]]
             }

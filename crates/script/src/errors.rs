@@ -37,7 +37,8 @@ impl ScriptError {
     }
 
     /// Whether this is an out-of-memory error. A script's own error with the same text matches too.
-    pub(super) fn is_out_of_memory(&self) -> bool {
+    #[must_use]
+    pub fn is_out_of_memory(&self) -> bool {
         self.text.contains(NO_MEMORY)
     }
 }

@@ -86,6 +86,12 @@ impl Interpreter {
         }
     }
 
+    /// The steps spent by the last run, up to its budget. They are the same on every node.
+    #[must_use]
+    pub fn steps(&self) -> u64 {
+        self.steps
+    }
+
     /// The feature flags that the interpreter was created for.
     pub(super) fn level(&self) -> &'static Behaviour {
         self.level

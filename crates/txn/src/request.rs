@@ -155,6 +155,7 @@ impl Request {
             time_ms: input.time_ms,
             seed: node.random(),
             memory_short: touched.iter().any(|shard| shards[*shard].memory_is_short()),
+            memory: shards[0].memory_stamp(),
             few_replicas: shards[if shards[input.base].is_non_hosting() { 0 } else { input.base }]
                 .with_keyspace(Keyspace::lacks_replicas),
             ..Header::default()

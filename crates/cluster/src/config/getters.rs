@@ -276,6 +276,8 @@ getters! {
     pending_writes_max: usize = "pending-writes-max" size;
     /// The memory budget of all queues; 0 picks it from the host's memory.
     queue_memory_limit: usize = "queue-memory-limit" size;
+    /// The memory that this node may use, or 0 to detect it.
+    host_memory: u64 = "host-memory" bytes;
     /// Bytes above which keys are evicted, or commands refused; 0 is no limit.
     maxmemory: u64 = "maxmemory" bytes;
     /// The eviction policy.

@@ -198,7 +198,9 @@ const SUBJECTS: &[(&str, Members)] = &[
     ),
     (
         "Memory and eviction",
-        Members::Named("maxmemory* history-* lfu-* pending-writes-max queue-memory-limit"),
+        Members::Named(
+            "maxmemory* history-* lfu-* pending-writes-max queue-memory-limit host-memory request-*",
+        ),
     ),
     ("Search", Members::Named("search-*")),
     (

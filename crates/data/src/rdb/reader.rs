@@ -6,7 +6,7 @@ use super::lzf;
 use crate::{listpack::Element, number::parse_f64, types::string::STRING_BYTES_MAX};
 
 /// The limit on the total decompressed size of the strings in one payload.
-const DECOMPRESSED_BYTES_MAX: usize = 1 << 30;
+pub const DECOMPRESSED_BYTES_MAX: usize = 1 << 30;
 
 /// The limit on the decompressed size of one container, such as a listpack. Its elements take more memory once they are loaded.
 const CONTAINER_BYTES_MAX: usize = 16 << 20;
@@ -32,6 +32,11 @@ impl<'a> Reader<'a> {
     pub(super) fn new(bytes: &'a [u8], is_limited: bool) -> Self {
         let budget = if is_limited { DECOMPRESSED_BYTES_MAX } else { usize::MAX };
         Self { rest: bytes, budget, is_limited, is_too_large: false }
+    }
+
+    /// Lowers the decompression budget.
+    pub(super) fn within(self, bytes: usize) -> Self {
+        Self { budget: self.budget.min(bytes), ..self }
     }
 
     /// Whether a read failed because it exceeded a size limit.

@@ -54,6 +54,8 @@ pub trait Header: Footprint + Clone {
 #[derive(Debug)]
 pub struct Budget {
     filter_bytes: usize,
+    /// The size beyond which the request exceeds its memory limit.
+    request_bytes: usize,
     steps: u64,
     spent: usize,
 }
@@ -62,13 +64,20 @@ impl Budget {
     /// For a command with this many items.
     #[must_use]
     pub fn new(items: usize) -> Self {
-        Self { filter_bytes: FILTER_BYTES_MAX, steps: COMMAND_STEPS + items as u64 * ITEM_STEPS, spent: 0 }
+        let steps = COMMAND_STEPS + items as u64 * ITEM_STEPS;
+        Self { filter_bytes: FILTER_BYTES_MAX, request_bytes: usize::MAX, steps, spent: 0 }
     }
 
     /// Makes growth beyond `filter_bytes` fail with OOM.
     #[must_use]
     pub fn with_memory(self, filter_bytes: usize) -> Self {
         Self { filter_bytes, ..self }
+    }
+
+    /// Makes growth beyond `request_bytes` fail with [`CommandError::REQUEST_MEMORY`].
+    #[must_use]
+    pub fn within_request(self, request_bytes: usize) -> Self {
+        Self { request_bytes, ..self }
     }
 
     /// Fails if no work is left. It is called between items, so one item never fails.
@@ -97,6 +106,7 @@ impl Budget {
         match sizes.iter().copied().fold(0, usize::saturating_add) {
             bytes if bytes > FILTER_BYTES_MAX => Err(TOO_LARGE),
             bytes if bytes > self.filter_bytes => Err(NO_MEMORY),
+            bytes if bytes > self.request_bytes => Err(CommandError::REQUEST_MEMORY),
             _ => Ok(()),
         }
     }

@@ -20,6 +20,8 @@ pub struct Hashed {
     entries: Tree<Entry>,
     /// The heap bytes of the pairs.
     heap_bytes: usize,
+    /// The total length of the keys and the values.
+    content_bytes: usize,
     pub(crate) expirations: Expirations,
 }
 
@@ -49,6 +51,10 @@ impl Entry {
     /// The value.
     pub fn value(&self) -> &[u8] {
         self.pair.value()
+    }
+
+    fn content_bytes(&self) -> usize {
+        self.key().len() + self.value().len()
     }
 
     fn compare(&self, hash: u64, key: &[u8]) -> Ordering {
@@ -81,7 +87,13 @@ impl Hashed {
     pub fn new(mut entries: Vec<Entry>) -> Self {
         entries.sort_unstable_by(|a, b| a.compare(b.hash, b.key()));
         let heap_bytes = entries.iter().map(|entry| entry.pair.heap_bytes()).sum();
-        Self { entries: Tree::from_ordered(entries), heap_bytes, expirations: Expirations::default() }
+        let content_bytes = entries.iter().map(Entry::content_bytes).sum();
+        Self {
+            entries: Tree::from_ordered(entries),
+            heap_bytes,
+            content_bytes,
+            expirations: Expirations::default(),
+        }
     }
 
     /// Builds a map from sorted entries. `None` if they are out of order or a key repeats.
@@ -93,6 +105,11 @@ impl Hashed {
     /// Number of entries.
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
+    }
+
+    /// The total length of the keys and the values.
+    pub(crate) fn content_bytes(&self) -> usize {
+        self.content_bytes
     }
 
     /// Approximate memory usage in bytes.
@@ -135,11 +152,13 @@ impl Hashed {
         let Some(old) = self.entries.find(&search_key) else {
             let entry = Entry::new(hash, key, value);
             self.heap_bytes += entry.pair.heap_bytes();
+            self.content_bytes += entry.content_bytes();
             self.entries.insert_at(&search_key, entry);
             return true;
         };
         if old.value() != value {
             let old_bytes = old.pair.heap_bytes();
+            self.content_bytes = self.content_bytes + value.len() - old.value().len();
             let new_bytes = self.entries.update_at(&search_key, |entry| {
                 entry.pair.set_value(value);
                 entry.pair.heap_bytes()
@@ -154,8 +173,8 @@ impl Hashed {
         let search_key = SearchKey { hash, key };
         let found = self.entries.find(&search_key).is_some();
         if found {
-            self.expirations.remove(key);
-            self.heap_bytes -= self.entries.remove_at(&search_key).pair.heap_bytes();
+            let entry = self.entries.remove_at(&search_key);
+            self.forget(&entry);
         }
         found
     }
@@ -163,13 +182,19 @@ impl Hashed {
     /// Removes the entry at a position, if there is one.
     pub fn remove_at(&mut self, position: usize) {
         if let Some(entry) = self.entries.remove(position) {
-            self.expirations.remove(entry.key());
-            self.heap_bytes -= entry.pair.heap_bytes();
+            self.forget(&entry);
         }
+    }
+
+    /// Removes the TTL and the sizes of an entry that has left the tree.
+    fn forget(&mut self, entry: &Entry) {
+        self.expirations.remove(entry.key());
+        self.heap_bytes -= entry.pair.heap_bytes();
+        self.content_bytes -= entry.content_bytes();
     }
 }
 
-footprint!(Hashed: entries, expirations; heap_bytes);
+footprint!(Hashed: entries, expirations; heap_bytes, content_bytes);
 footprint!(Entry: pair; hash);
 
 #[cfg(test)]

@@ -124,6 +124,15 @@ impl SortedSet {
         matches!(self.0, Repr::Small(_))
     }
 
+    /// The total length of the members.
+    #[must_use]
+    pub fn member_bytes(&self) -> usize {
+        match &self.0 {
+            Repr::Small(_) => self.iter().map(|(member, _)| member.len()).sum(),
+            Repr::Large(large) => large.member_bytes,
+        }
+    }
+
     /// Approximate memory usage in bytes.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {

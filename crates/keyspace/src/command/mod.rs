@@ -7,11 +7,12 @@
 //! |---|---|
 //! | specification | `spec` (the types of a record), [`table`] (the records), `lookup`, [`compatibility`], [`modules`] |
 //! | whether and where a command runs | [`admission`], `permissions`, `routing` |
-//! | invocation | `invoke`, `reply` |
+//! | invocation | `invoke`, `reply`, `estimates` (the charges of commands that read or build whole values) |
 //! | handlers | `types`, `generic`, `scripts`, `patterns`, `server`, `internal` (also two-phase commit and slot migration) |
 
 pub mod admission;
 pub mod compatibility;
+pub(crate) mod estimates;
 pub(crate) mod generic;
 pub(crate) mod internal;
 pub(crate) mod invoke;

@@ -10,6 +10,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::growth::Growth;
 use super::lock_conflict::{self, Disposition};
 use super::parallel::Workers;
+use super::transaction_limits::Forecast;
 use super::unblock;
 use crate::command;
 use crate::command::invoke::Executed;
@@ -21,6 +22,7 @@ use crate::command::{Change, Props};
 use crate::entry::atomic::Atomicity;
 use crate::entry::batch::{Args, BatchError, BatchReader, Element, Header, SHARDED_EPOCH, Step, Watch};
 use crate::state::blocked_clients::BlockedId;
+use crate::state::budget::{Enforcement, Exceeded};
 use crate::state::change_capture::ORIGIN_BACKLOG_FULL;
 use crate::state::key::KnownHash;
 use crate::state::keyspace::{GatewayCursor, Keyspace};
@@ -202,6 +204,7 @@ impl Keyspace {
         }
         self.memory_short = header.memory_short;
         self.few_replicas = header.few_replicas;
+        self.begin_budget(header.memory, payload.len());
         self.subscribers.clear();
         let (before, version) = (self.queue_time(), self.version());
         self.advance(index, entry_term, header.time_ms);
@@ -271,6 +274,7 @@ impl Keyspace {
         if self.observers.regions.is_some() {
             self.finish_entry_in_region(payload.len());
         }
+        self.end_budget(header.memory);
         self.update_timers();
         applied.changed = self.version() != version;
         self.extend_digest(payload, replies);
@@ -293,6 +297,7 @@ impl Keyspace {
         for (i, element) in elements.iter().enumerate() {
             host.before(run.commands, self);
             self.events.begin(Some(run.commands));
+            self.begin_request();
             self.watch_growth(element);
             self.known_hash = hashes[i];
             run.replies = self.apply_element(run.commands, element, run.header, run.replies, host);
@@ -338,6 +343,7 @@ impl Keyspace {
                     disposition => disposition,
                 },
             };
+            self.begin_request();
             self.watch_growth(element);
             let hash = match disposition {
                 Disposition::Run => Some(self.apply_one(n, element, run.header, run.replies, host)),
@@ -648,34 +654,54 @@ impl Keyspace {
         }
         // Fencing tokens are checked before the first step, so that no effect happens without a valid claim (R63).
         let mut atomicity = Atomicity::default();
+        let mut forecast = Forecast::default();
         let lacks_claim = |step: &Step<'_>| {
             let Step::Command { db, args } = step else { return false };
             let args = self.effective_line(args);
             let Some(command) = command::named(args) else { return false };
             atomicity.note(command);
+            forecast.note(command, args);
             self.lacks_claim_for(*db, command, args)
         };
         if steps.iter().any(lacks_claim) && !is_injected(Bug::FencingTokenUnchecked) {
             return replies
                 .write(host, |reply| reply.reject(Some(exec), CallContext::Client, &EXEC_NO_CLAIM));
         }
-        let mut begun = CommandStart::default();
         if watches
             .iter()
             .any(|watch| self.watch_broken(watch.db, watch.key, watch.as_of_version, watch.existed))
         {
             replies.write(host, |reply| {
-                begun = reply.begin();
+                let begun = reply.begin();
                 reply.null_array();
                 reply.end(begun, exec, &[b"exec"], CallContext::Client, 0);
             });
             return;
         }
-        let (n, mut only_reads, mut measured) = (replies.n as u64, false, 0);
+        let n = replies.n as u64;
         let seed_of = |i: usize| Random::for_command(seed, n, 1 + i as u64);
         if let Some(error) = self.failure_of_atomic(steps, atomicity, &seed_of) {
             return replies.write(host, |reply| reply.reject(Some(exec), CallContext::Client, &error));
         }
+        self.budget.forget_dry_run();
+        if let Err(limit) = self.run_within_limits(steps, forecast, &seed_of, replies, host) {
+            replies.write(host, |reply| {
+                reply.reject(Some(exec), CallContext::Client, &limit.transaction_error())
+            });
+        }
+    }
+
+    /// Executes the steps of a transaction, and writes the reply to EXEC. It stops at a step that exceeds a limit.
+    pub(super) fn run_steps(
+        &mut self,
+        steps: &[Step<'_>],
+        seed_of: &dyn Fn(usize) -> u64,
+        replies: &mut Replies,
+        host: &mut dyn Host,
+    ) -> Result<(), Exceeded> {
+        let mut begun = CommandStart::default();
+        let mut only_reads = false;
+        let mut measured = 0;
         replies.write(host, |reply| {
             begun = reply.begin();
             reply.array(steps.len());
@@ -696,8 +722,13 @@ impl Keyspace {
                 }
                 Step::Local(number) => host.local(replies.n, *number),
             }
+            if self.budget.enforcement == Enforcement::Enforced {
+                self.budget.exceeded().map_or(Ok(()), Err)?;
+            }
         }
+        let exec = command::lookup(b"exec").expect("EXEC is in the command table");
         replies.write(host, |reply| reply.end(begun, exec, &[b"exec"], CallContext::Client, 0));
+        Ok(())
     }
 
     /// Whether a command names an invalid fencing token.
@@ -759,8 +790,9 @@ impl Host for Reply<'_> {
 }
 
 /// The replies of one element.
+#[derive(Clone, Copy)]
 pub(crate) struct Replies {
-    n: usize,
+    pub(super) n: usize,
     hash: u64,
     level: &'static Behaviour,
 }

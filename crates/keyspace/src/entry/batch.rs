@@ -16,13 +16,15 @@
 //!
 //! `semantics` is the cluster version, with four flags in its top bits. Bit 15: the leader was short of memory when it proposed the batch.
 //! Bit 14: the cluster had too few voters for writes. Bit 13: the batch must be fsynced before it commits. Bit 12, from cluster version 8:
-//! the log is in or just after an outage. Integers in the header are little-endian; all others are LEB128.
+//! the log is in or just after an outage. From cluster version 9 on, the top byte of `time_ms` is a [`MemoryStamp`].
+//! Integers in the header are little-endian; all others are LEB128.
 
 use quorate_data::level;
 use quorate_data::varint::{DecodeError, put_bytes, put_varint, take_array, take_varint};
 use smallvec::SmallVec;
 
 use crate::state::blocked_clients::BlockedId;
+use crate::state::memory_stamp::MemoryStamp;
 use crate::state::table::GROUP;
 use crate::state::users::DEFAULT_USER;
 
@@ -70,6 +72,8 @@ pub struct Header {
     pub synced: bool,
     /// The leader lacks its quorum, or has just regained it. Claims of jobs do not expire (R67).
     pub in_outage: bool,
+    /// The memory that the leader's host can spare.
+    pub memory: MemoryStamp,
 }
 
 impl Header {
@@ -94,6 +98,14 @@ const FEW_REPLICAS: u16 = 1 << 14;
 const SYNCED: u16 = 1 << 13;
 /// See [`Header::in_outage`].
 const IN_OUTAGE: u16 = 1 << 12;
+
+/// The bits of the time, below [`Header::memory`]. They last for two million years.
+const TIME_BITS: u32 = 56;
+const TIME_MS_MAX: u64 = (1 << TIME_BITS) - 1;
+
+fn has_memory_stamp(semantics: u16) -> bool {
+    level::is_known(semantics) && level::behaviour(semantics).charges_commands
+}
 
 /// Why a batch cannot be parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -129,7 +141,11 @@ pub fn patch_header(payload: &mut [u8], header: &Header) {
     let synced = if header.synced { SYNCED } else { 0 };
     let outage = if header.in_outage && header.semantics >= 8 { IN_OUTAGE } else { 0 };
     put(&(header.semantics | short | few | synced | outage).to_le_bytes());
-    put(&header.time_ms.to_le_bytes());
+    let time = match has_memory_stamp(header.semantics) {
+        true => header.time_ms.min(TIME_MS_MAX) | u64::from(header.memory.0) << TIME_BITS,
+        false => header.time_ms,
+    };
+    put(&time.to_le_bytes());
     put(&header.seed.to_le_bytes());
     put(&header.term.to_le_bytes());
     put(&header.gateway_node.to_le_bytes());
@@ -154,7 +170,11 @@ pub fn parse_header(payload: &[u8]) -> Result<Header, BatchError> {
         return Err(BatchError::Unsupported { format, semantics });
     }
     let mut word = || take_array(&mut bytes).map(u64::from_le_bytes);
-    let (time_ms, seed, term, gateway_node, gateway_start) = (word()?, word()?, word()?, word()?, word()?);
+    let (time, seed, term, gateway_node, gateway_start) = (word()?, word()?, word()?, word()?, word()?);
+    let (time_ms, memory) = match has_memory_stamp(semantics) {
+        true => (time & TIME_MS_MAX, MemoryStamp((time >> TIME_BITS) as u8)),
+        false => (time, MemoryStamp::default()),
+    };
     let gateway_epoch = u32::from_le_bytes(take_array(&mut bytes)?);
     let gateway_seq = u64::from_le_bytes(take_array(&mut bytes)?);
     Ok(Header {
@@ -170,6 +190,7 @@ pub fn parse_header(payload: &[u8]) -> Result<Header, BatchError> {
         few_replicas,
         synced,
         in_outage,
+        memory,
     })
 }
 
@@ -649,6 +670,7 @@ mod tests {
         memory_short: true,
         few_replicas: true,
         in_outage: false,
+        memory: MemoryStamp::default(),
         synced: true,
     };
 

@@ -1,4 +1,4 @@
-//! Applies `maxmemory` within an entry.
+//! Cluster version 8: applies `maxmemory` within an entry. Later versions use the [budget](crate::state::budget) instead.
 //!
 //! The leader checks its memory between entries. That suffices for commands that store their arguments, because an entry has a limited
 //! size. A short command such as ZUNIONSTORE can store any amount. Once the values that such commands of one entry have written exceed
@@ -56,6 +56,10 @@ fn content_bytes(value: &Value, fields_max: usize) -> usize {
 }
 
 impl Keyspace {
+    fn limits_growth(&self) -> bool {
+        self.level().measures_contents && !self.level().charges_commands
+    }
+
     /// Called before each element.
     #[inline]
     pub(super) fn watch_growth(&mut self, element: &Element<'_>) {
@@ -66,7 +70,7 @@ impl Keyspace {
                     .iter()
                     .any(|step| matches!(step, Step::Command { args, .. } if may_store_much(args))),
             };
-            if is_watched && !self.memory_short && self.level().measures_contents {
+            if is_watched && !self.memory_short && self.limits_growth() {
                 self.written = Some(BTreeMap::new());
             }
         }
@@ -78,7 +82,11 @@ impl Keyspace {
         growth: &mut Growth,
         job: impl FnOnce(&mut Self) -> T,
     ) -> (T, bool) {
-        if self.settings.maxmemory == 0 || self.memory_short || !self.level().measures_contents {
+        if self.level().charges_commands {
+            self.begin_request();
+            return (job(self), self.budget.is_entry_large());
+        }
+        if self.settings.maxmemory == 0 || self.memory_short || !self.limits_growth() {
             return (job(self), false);
         }
         self.written = Some(BTreeMap::new());
@@ -90,7 +98,7 @@ impl Keyspace {
     /// Called after each element. Returns true if memory has just become short.
     #[inline]
     pub(super) fn limit_growth(&mut self, growth: &mut Growth) -> bool {
-        self.written.is_some() && self.add_growth(growth)
+        self.written.is_some() && self.limits_growth() && self.add_growth(growth)
     }
 
     #[inline(never)]

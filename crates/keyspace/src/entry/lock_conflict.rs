@@ -100,11 +100,17 @@ impl Keyspace {
             // Steps that the session executes cannot be rolled back, so do a dry run without a host first.
             self.apply_one(n, element, header, hash, &mut NoHost);
             self.rollback();
-            return (!rerouted.load(Relaxed)).then(|| self.apply_one(n, element, header, hash, host));
+            self.refund_memory();
+            if rerouted.load(Relaxed) {
+                return None;
+            }
+            self.budget.forget_dry_run();
+            return Some(self.apply_one(n, element, header, hash, host));
         }
         let hash = self.apply_one(n, element, header, hash, &mut Retractable { host, rerouted: &rerouted });
         if rerouted.load(Relaxed) {
             self.rollback();
+            self.refund_memory();
             return None;
         }
         self.end_undo();

@@ -5,6 +5,7 @@
 //! | [`batch`] | the encoding of an entry: commands, time and seed |
 //! | `apply` | executing the commands in order |
 //! | `atomic` | transactions that have no effect if a command fails |
+//! | `transaction_limits` | transactions that exceed the limits of a request |
 //! | `read_only` | executing transactions and scripts that cannot write outside the log |
 //! | `transaction_reads` | measuring the reads of a transaction ahead |
 //! | `parallel` | executing expensive commands on several threads |
@@ -14,7 +15,7 @@
 //! | `jobs` | executing the commands of due jobs with CALL |
 //! | `prepared` | running the commands that pipelines have prepared under shared locks |
 //! | `workspace` | executing cross-shard commands |
-//! | `growth` | `maxmemory` within an entry |
+//! | `growth` | `maxmemory` within an entry, at cluster version 8 |
 //! | `prefetch` | loading the records of upcoming commands into the CPU cache |
 //! | `txn_records` | parsing the two-phase commit commands of an entry, for recovery |
 
@@ -31,6 +32,7 @@ pub(crate) mod prefetch;
 pub(crate) mod prepared;
 mod read_only;
 pub(crate) mod timers;
+mod transaction_limits;
 mod transaction_reads;
 pub(crate) mod txn_records;
 pub(crate) mod unblock;

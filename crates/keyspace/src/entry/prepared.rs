@@ -51,6 +51,7 @@ impl Keyspace {
             let (mut group, mut n) = (SmallVec::<[Element<'_>; GROUP]>::new(), 0);
             while reader.next_elements(GROUP, &mut group).is_ok() && !group.is_empty() {
                 for (element, hash) in group.iter().zip(self.prefetch_elements(&group)) {
+                    self.begin_request();
                     self.known_hash = hash;
                     replies = self.apply_one(n, element, &header, replies, &mut PreparedHost(host, tid));
                     n += 1;

@@ -13,6 +13,7 @@ use crate::command::invoke::panic_isolation::contain;
 use crate::command::reply::{CommandStart, Reply};
 use crate::command::scripts::read_only::Reader;
 use crate::command::{self, Command, Control, Flags, Group, Handler, Props};
+use crate::state::budget::Exceeded;
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::retention::measure::estimate;
 use crate::state::table::GROUP;
@@ -196,15 +197,22 @@ impl Reader<'_> {
             begun
         });
         let mut measured = 0;
+        let mut steps_left = keyspace.read_limits().steps;
         for (i, &(reader, command, args)) in reads.iter().enumerate().filter(|_| !is_aborted) {
             if i.is_multiple_of(GROUP) {
                 let group = reads[i..].iter().take(GROUP);
                 keyspace.prefetch(group.filter_map(|(reader, _, args)| Some((reader.db, *args.get(1)?))));
             }
             let is_large = with_reply(host, |reply| {
-                reader
-                    .execute(command, args, CallContext::Transaction, lines, reply)
-                    .map(|()| reply.is_large())
+                // The earlier replies are sent, and no read has an effect, so each remaining one fails alone.
+                if steps_left == 0 {
+                    reply.error(&Exceeded::Steps.command_error());
+                    return Some(false);
+                }
+                let size = reply.size();
+                reader.execute(command, args, CallContext::Transaction, lines, reply)?;
+                steps_left = steps_left.saturating_sub(reply.reported_steps(size));
+                Some(reply.is_large())
             })?;
             if is_large && i >= measured {
                 // The replies can exceed a limit together (R203).

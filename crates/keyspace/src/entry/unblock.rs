@@ -272,6 +272,7 @@ impl Keyspace {
         }
         let args = line_of(client);
         let (mut waits_on, ready) = (false, self.blocked.ready_count());
+        self.begin_request();
         (self.caller, self.retried) = (client.user, Some(client.id));
         Replies::reply_to_blocked(replies, self.level(), host, client.id, &mut |reply| {
             waits_on = self.execute_or_block(client.db, &args, seed, reply).wait.is_some();

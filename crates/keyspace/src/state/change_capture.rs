@@ -14,6 +14,7 @@ use quorate_data::error::CommandError;
 use quorate_data::glob;
 use quorate_data::number::I64_TEXT_BYTES_MAX;
 use quorate_data::rdb;
+use quorate_data::size::JOB_BYTES;
 use quorate_data::types::queue::{Job, Queue, Settings, Task};
 use quorate_data::types::stream::{RequestedId, Stream};
 use quorate_data::value::Value;
@@ -28,7 +29,8 @@ use super::users::NODE_USER;
 /// The prefix of the replicated settings that define captures.
 pub(crate) const PREFIX: &str = "capture.";
 /// Larger values are not recorded. A subscriber that needs one reads the key.
-const VALUE_BYTES_MAX: usize = 64 << 10;
+
+pub(crate) const VALUE_BYTES_MAX: usize = 64 << 10;
 /// Events that do not change a value.
 const NON_VALUE_EVENTS: [&str; 3] = ["expire", "persist", "new"];
 /// Events after which the key, or every key of the database, does not exist.
@@ -515,6 +517,9 @@ impl Keyspace {
         if capture.into != CaptureTarget::Queue && !self.can_record(capture, words) {
             return self.mark_capture_gap(capture);
         }
+        let word_bytes: usize = words.iter().map(|word| word.len()).sum();
+        let record_bytes = if capture.into == CaptureTarget::Queue { JOB_BYTES } else { 0 };
+        self.charge_bytes(word_bytes as u64 + record_bytes, 0);
         if capture.into == CaptureTarget::Queue && self.live(db, hash, key).is_none() {
             let mut queue = Box::<Queue>::default();
             // The origin must get the write, however long it is down.

@@ -135,6 +135,7 @@ impl Keyspace {
             return None;
         }
         self.observers.save_old(db, hash, record, ChangeKind::InPlace);
+        self.note_written(db, key, false);
         let version = self.record_change(Effect::Modify, db, hash);
         if wakes {
             self.blocked.signal(db, key, false);
@@ -384,6 +385,7 @@ impl Keyspace {
         let version = self.record_change(Effect::Swap, a, b as u64);
         [a, b].iter().for_each(|db| self.end_all_leases(*db));
         self.settle_writes();
+        self.keep_charges();
         self.save_for_swap(a, b);
         self.events.any_changed();
         self.databases.swap(a, b);

@@ -238,10 +238,9 @@ impl Keyspace {
     /// deleting one frees less than is counted. Beyond a limit for each entry, the value stays shared, so that no entry exhausts the memory.
     #[expect(clippy::disallowed_methods, reason = "both results have the same contents (R204)")]
     pub(crate) fn unshared(&mut self, value: Value) -> Value {
-        const ENTRY_BYTES_MAX: usize = 32 << 20;
         let before = if self.copied.0 == self.index() { self.copied.1 } else { 0 };
         self.copied = (self.index(), before + value.memory_bytes());
-        if self.copied.1 > ENTRY_BYTES_MAX {
+        if self.copied.1 > COPIED_BYTES_MAX {
             return value;
         }
         let mut bytes = Vec::new();
@@ -249,6 +248,9 @@ impl Keyspace {
         take_whole(&bytes, &self.settings.rules).unwrap_or(value)
     }
 }
+
+/// The most bytes that [`Keyspace::unshared`] copies in one entry.
+pub(crate) const COPIED_BYTES_MAX: usize = 32 << 20;
 
 fn is_whole(value: &Value) -> bool {
     match value.parts() {

@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use quorate_data::level::{self, Behaviour};
 use quorate_script::{Library, LogLine, Scripts, Sha};
 
 use super::access_set::AccessSet;
 use super::blocked_clients::{BlockedClients, BlockedId};
+use super::budget::{Budget, WrittenKeys};
 use super::cache_leases::CacheLeases;
 use super::change_capture::Capture;
 use super::deletions::Deletions;
@@ -92,8 +94,12 @@ pub struct Keyspace {
     pub(crate) speculation_peak: usize,
     /// The index of an entry, and the bytes that COPY has copied in it; not replicated.
     pub(crate) copied: (u64, usize),
-    /// The keys that the running element has written, while [`crate::entry::growth`] needs them, and whether each got a new value.
-    pub(crate) written: Option<BTreeMap<(usize, Vec<u8>), bool>>,
+    /// The charges of the current entry. They follow from the log, and end with the entry.
+    pub(crate) budget: Budget,
+    /// The free bytes of this host, or `u64::MAX` if they are unknown; not replicated.
+    pub(super) free_memory: AtomicU64,
+    /// The keys that the running request has written, while the budget or [`crate::entry::growth`] needs them.
+    pub(crate) written: Option<WrittenKeys>,
     /// Whether the running command has changed anything.
     pub(super) changed: bool,
     /// The number of changes to the replicated settings since this keyspace was created; not replicated.
@@ -330,6 +336,8 @@ impl Keyspace {
             observers: Observers::default(),
             speculation_peak: 0,
             copied: (0, 0),
+            budget: Budget::default(),
+            free_memory: AtomicU64::new(u64::MAX),
             written: None,
             changed: false,
             metadata_changes: 0,

@@ -19,6 +19,7 @@
 //! | `search_cut` | the expiries and locks that a search waits for |
 //! | `txn_locks`, `locked_keys` | locks and commit records of cross-shard transactions; the effect of a lock on expiry and blocked clients |
 //! | `access_set` | the keys that a cross-shard transaction looks up, and its writes for each shard |
+//! | `budget`, `request_limits`, `memory_stamp` | the work and the memory that a request has used; its limits; the free memory of the leader |
 //! | `rollback` | the undo log of one element of an entry |
 //! | `string_undo` | its records for edits of long strings |
 //! | `blocked_clients`, `subscribers` | clients blocked on keys; pub/sub subscriber counts |
@@ -39,6 +40,7 @@
 pub(crate) mod access;
 pub(crate) mod access_set;
 pub(crate) mod blocked_clients;
+pub(crate) mod budget;
 pub(crate) mod cache_leases;
 pub(crate) mod change_capture;
 pub(crate) mod changed_keys;
@@ -65,6 +67,7 @@ pub(crate) mod keyspace;
 pub(crate) mod lazy_free;
 pub(crate) mod locked_keys;
 pub(crate) mod member_ttl;
+pub(crate) mod memory_stamp;
 pub(crate) mod metadata_only;
 pub(crate) mod migration_inventory;
 pub(crate) mod once_sessions;
@@ -74,6 +77,7 @@ pub(crate) mod read_views;
 pub(crate) mod regions;
 pub mod renames;
 pub(crate) mod reports;
+pub(crate) mod request_limits;
 pub(crate) mod retention;
 pub(crate) mod rollback;
 mod search_cut;

@@ -174,17 +174,24 @@ impl Keyspace {
             .access_set
             .as_mut()
             .map(|set| (std::mem::take(&mut set.steps), set.captures.clone(), set.is_too_large));
-        let element = self.regions().map(|regions| regions.recorder.element);
         let result = run(self);
-        self.rollback();
-        if let Some((regions, element)) = self.observers.regions.as_mut().zip(element) {
-            regions.recorder.element = element;
-        }
+        self.rollback_request();
+
         self.observers.journal = journal;
         if let Some((set, writes)) = self.access_set.as_mut().zip(writes) {
             (set.steps, set.captures, set.is_too_large) = writes;
         }
         result
+    }
+
+    /// Rolls back the changes and the charges of a request that goes on.
+    pub(crate) fn rollback_request(&mut self) {
+        let element = self.regions().map(|regions| regions.recorder.element);
+        self.rollback();
+        if let Some((regions, element)) = self.observers.regions.as_mut().zip(element) {
+            regions.recorder.element = element;
+        }
+        self.refund_memory();
     }
 
     /// Whether the undo log was started by [`Self::begin_undo_of_all_keys`].

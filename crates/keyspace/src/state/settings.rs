@@ -5,6 +5,8 @@ use quorate_data::number::parse_i64;
 
 use crate::state::evict::EvictionPolicy;
 use crate::state::keyspace::Meta;
+use crate::state::memory_stamp::GENERATION_SETTING;
+use crate::state::request_limits::Limits;
 
 /// Setting: scripts may call DEBUG.
 pub(crate) const SCRIPTS_MAY_DEBUG: &str = "debug.disable-deny-scripts";
@@ -36,6 +38,12 @@ pub struct Settings {
     pub(crate) script_steps_max: u64,
     /// `script-memory-max`: the memory limit of a script, in bytes.
     pub(crate) script_memory_max: usize,
+    /// `request-steps-max`: the work of one request, apart from the commands of its scripts.
+    pub(crate) request_steps_max: u64,
+    /// `request-memory-max`: the memory that one request may store and build. With 0 it follows from `maxmemory` and the host.
+    pub(crate) request_memory_max: u64,
+    /// Whether [`GENERATION_SETTING`] exists.
+    pub(crate) memory_generation: bool,
     /// `user-jobs-max`: how many jobs with CALL one user may have in a shard.
     pub(crate) user_jobs_max: usize,
     /// `maxmemory`, or 0.
@@ -65,7 +73,9 @@ pub struct Settings {
 }
 
 /// The defaults of the settings that are not in [`EncodingRules`].
-const DEFAULTS: [(&str, i64); 5] = [
+const DEFAULTS: [(&str, i64); 7] = [
+    ("request-steps-max", 10_000_000_000),
+    ("request-memory-max", 0),
     ("script-steps-max", 1_000_000_000),
     ("script-memory-max", 1 << 30),
     ("user-jobs-max", 10_000_000),
@@ -82,6 +92,11 @@ impl Settings {
     /// The most bytes of changes that one entry may produce for other regions, and one transaction for other shards.
     pub(crate) fn changes_bytes_max(&self) -> usize {
         if self.maxmemory == 0 { 1 << 30 } else { self.maxmemory.clamp(64 << 20, 1 << 30) }
+    }
+
+    /// The memory limit of a Lua interpreter.
+    pub(crate) fn interpreter_bytes(&self, limits: Limits) -> usize {
+        self.script_memory_max.min(usize::try_from(limits.interpreter_bytes).unwrap_or(usize::MAX))
     }
 
     /// Parses the settings of a state.
@@ -104,6 +119,9 @@ impl Settings {
             rules,
             script_steps_max: size("script-steps-max") as u64,
             script_memory_max: size("script-memory-max"),
+            request_steps_max: size("request-steps-max") as u64,
+            request_memory_max: size("request-memory-max") as u64,
+            memory_generation: meta.metadata.contains_key(GENERATION_SETTING),
             user_jobs_max: size("user-jobs-max"),
             maxmemory,
             policy,

@@ -1,6 +1,10 @@
 //! Compares the memory of a keyspace, as the allocator sees it, with the keyspace's own counts and limits (R201, R202).
 
 mod allocator;
+#[allow(dead_code, reason = "shared with a benchmark")]
+#[path = "../charges/cases.rs"]
+mod cases;
+mod charges;
 mod counts;
 mod limits;
 #[allow(dead_code, reason = "shared with the other test program")]

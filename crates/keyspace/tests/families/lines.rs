@@ -94,6 +94,8 @@ const JSON_TEXTS: [&str; 8] =
 pub(crate) struct Lines {
     pub(crate) random: Random,
     commands: Vec<&'static Command>,
+    /// A repeated argument occurs this many times as often, and a small integer is this many times as large.
+    pub(crate) scale: usize,
 }
 
 impl Lines {
@@ -102,7 +104,7 @@ impl Lines {
         // DEBUG can be asked to use as much time and memory as it likes, and PFSELFTEST uses much. ONCERESTORE needs a session.
         let is_fit =
             |c: &&Command| !c.name.starts_with("debug") && !["pfselftest", "oncerestore"].contains(&c.name);
-        Self { random: Random::new(seed), commands: every.filter(is_fit).collect() }
+        Self { random: Random::new(seed), commands: every.filter(is_fit).collect(), scale: 1 }
     }
 
     pub(crate) fn below(&mut self, n: usize) -> usize {
@@ -170,7 +172,7 @@ impl Lines {
             false => 1,
             // As many as there are keys.
             true if ["weight", "id"].contains(&argument.name) && line.keys > 0 => line.keys,
-            true => 1 + self.below(3),
+            true => (1 + self.below(3)) * self.scale,
         };
         for n in 0..times {
             if !argument.token.is_empty() && (n == 0 || has(ArgumentFlags::MULTIPLE_TOKEN)) {
@@ -242,7 +244,9 @@ impl Lines {
             ("encoding", _) => self.one_of(&["u8", "i16", "u40", "i64"]).to_owned(),
             ("milliseconds" | "seconds" | "ttl", _) => (1 + self.below(2000)).to_string(),
             (_, "unix-time") => (1_700_000_000_000 + self.random.below(3_000_000)).to_string(),
-            (_, "integer") => NUMBERS[self.below(NUMBERS.len())].to_string(),
+            (_, "integer") => {
+                NUMBERS[self.below(NUMBERS.len())].saturating_mul(self.scale as i64).to_string()
+            }
             (_, "double") => {
                 self.one_of(&["0", "1", "-1", "2.5", "0.1", "3.0e3", "inf", "-inf", "7"]).to_owned()
             }

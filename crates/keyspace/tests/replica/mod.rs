@@ -70,6 +70,7 @@ impl Replica {
             memory_short: false,
             few_replicas: false,
             in_outage: false,
+            memory: quorate_keyspace::MemoryStamp::default(),
         }
     }
 

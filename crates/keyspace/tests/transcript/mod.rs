@@ -65,6 +65,7 @@ impl Server {
             memory_short: false,
             few_replicas: false,
             in_outage: false,
+            memory: quorate_keyspace::MemoryStamp::default(),
         };
         let mut batch = BatchBuilder::new();
         batch.command(0, args);

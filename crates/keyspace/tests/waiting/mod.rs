@@ -145,6 +145,7 @@ impl Pair {
             memory_short: false,
             few_replicas: false,
             in_outage: false,
+            memory: quorate_keyspace::MemoryStamp::default(),
         };
         let payload = batch.finish(&header);
         self.origin.clients = clients.iter().map(|client| (*client).to_owned()).collect();

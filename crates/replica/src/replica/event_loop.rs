@@ -9,6 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_env::{Instant, LocalBoxFuture, MemoryUse, clock};
 use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::MemoryStamp;
 use tokio::sync::mpsc;
 
 use quorate_keyspace::Victim;
@@ -411,12 +412,15 @@ impl Replica {
     /// On the leader: evicts keys, or has commands refused, while memory is above `maxmemory`.
     fn enforce_maxmemory(&self, inner: &mut Inner) {
         let leads = inner.target.leader == Some(self.shared.consensus.identity.node_id());
+        let memory = (inner.options.memory)();
+        inner.keyspace.set_free_memory(memory.free);
+        self.shared.consensus.proposer.memory.store(inner.keyspace.memory_stamp().0, Ordering::Relaxed);
+
         let (evictor, outbox) = (&mut inner.evictor, &mut inner.outbox);
         let is_short = leads
             && !inner.is_witness
-            && evictor.check(&inner.keyspace, &(inner.options.memory)(), |client, db, args| {
-                outbox.write(client, db, args).is_ok()
-            });
+            && evictor
+                .check(&inner.keyspace, &memory, |client, db, args| outbox.write(client, db, args).is_ok());
         if !leads {
             evictor.on_not_leading();
             evictor.report_retained(&inner.keyspace);
@@ -460,6 +464,12 @@ impl Replica {
         proposer.level.store(inner.keyspace.level().level, Ordering::Relaxed);
     }
 
+    /// The memory that this node's host can spare for a request.
+    #[must_use]
+    pub fn memory_stamp(&self) -> MemoryStamp {
+        MemoryStamp(self.shared.consensus.proposer.memory.load(Ordering::Relaxed))
+    }
+
     /// Whether a command that may need memory would be refused now. The leader checks its own memory. Other nodes use the flag of the last
     /// batch, but only if it is recent: while all writes are refused, no batch arrives to clear it.
     #[must_use]
@@ -470,7 +480,7 @@ impl Replica {
             return inner.evictor.is_short(keyspace, &memory);
         }
         let age_ms = self.shared.consensus.clock().now_ms().saturating_sub(keyspace.time_ms());
-        memory.limit > 0 && keyspace.memory_is_short() && age_ms < MEMORY_FLAG_TTL_MS
+        (memory.limit > 0 || memory.is_host_full) && keyspace.memory_is_short() && age_ms < MEMORY_FLAG_TTL_MS
             || inner.leader_memory_is_short()
     }
 
@@ -483,6 +493,7 @@ impl Replica {
             memory_short: consensus.proposer.memory_short.load(Ordering::Relaxed),
             few_replicas: consensus.proposer.few_replicas.load(Ordering::Relaxed),
             in_outage: consensus.freshness.is_in_outage(),
+            memory: MemoryStamp(consensus.proposer.memory.load(Ordering::Relaxed)),
         }
     }
 

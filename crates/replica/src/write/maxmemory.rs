@@ -33,6 +33,10 @@ pub struct Memory {
     pub tenacity: u32,
     /// The number of evictable keys in other shards.
     pub elsewhere: u64,
+    /// The memory that the host has left, if that is known.
+    pub free: Option<u64>,
+    /// There is no limit, and the host is so full that commands which may need memory must be refused.
+    pub is_host_full: bool,
 }
 
 impl Memory {
@@ -158,12 +162,16 @@ impl Evictor {
                 && (lead.evict(keyspace, share(keyspace, over, memory), memory, &mut write)
                     || memory.elsewhere > 0)
         };
-        let is_short = over > 0 && !frees(self);
+        let is_short = (over > 0 && !frees(self)) || memory.is_host_full;
         self.seen_version = keyspace.version();
         self.was_short = is_short;
         if is_short != self.reported.0 && self.reported.1.is_none_or(|at| at.elapsed() >= REPORT_INTERVAL) {
             self.reported = (is_short, (!is_short).then(Instant::now));
             match is_short {
+                true if memory.is_host_full => tracing::warn!(
+                    used = memory.used,
+                    "the host has little memory left, and maxmemory is not set: refusing commands that may need more memory"
+                ),
                 true => tracing::warn!(
                     used = memory.used,
                     maxmemory = memory.limit,
@@ -199,7 +207,8 @@ impl Evictor {
 
     /// Whether memory is short, without searching for evictable keys.
     pub(crate) fn is_short(&self, keyspace: &Keyspace, memory: &Memory) -> bool {
-        self.over(keyspace, memory) > 0 && (self.was_short || keyspace.policy() == EvictionPolicy::NoEviction)
+        let cannot_evict = self.was_short || keyspace.policy() == EvictionPolicy::NoEviction;
+        (self.over(keyspace, memory) > 0 && cannot_evict) || memory.is_host_full
     }
 
     /// Tells the other logs what this keyspace retains.
@@ -362,7 +371,14 @@ mod tests {
     type Line = (Rc<dyn Client>, usize, Vec<Vec<u8>>);
 
     fn look(evictor: &mut Evictor, state: &State, over: u64) -> (bool, Vec<Line>) {
-        let memory = Memory { elsewhere: 0, used: 1000 + over, limit: 1000, samples: 5, tenacity: 10 };
+        let memory = Memory {
+            elsewhere: 0,
+            used: 1000 + over,
+            limit: 1000,
+            samples: 5,
+            tenacity: 10,
+            ..Memory::default()
+        };
         let mut lines = Vec::new();
         let short = evictor.check(&state.keyspace, &memory, |client, db, args| {
             lines.push((client, db, args.iter().map(|arg| arg.to_vec()).collect()));
@@ -433,7 +449,8 @@ mod tests {
         let mut state = State::new("allkeys-random");
         state.run(0, &[b"SET", b"k", b"v"]);
         let mut evictor = Evictor::new(1, Rc::default());
-        let memory = Memory { elsewhere: 0, used: 2, limit: 1, samples: 5, tenacity: 10 };
+        let memory =
+            Memory { elsewhere: 0, used: 2, limit: 1, samples: 5, tenacity: 10, ..Memory::default() };
         assert!(!evictor.check(&state.keyspace, &memory, |_, _, _| false));
         assert_eq!(look(&mut evictor, &state, 1).1.len(), 1);
     }

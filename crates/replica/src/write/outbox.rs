@@ -13,6 +13,7 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use quorate_env::Instant;
 use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::MemoryStamp;
 use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::batch::{self, BatchBuilder, Header, Watch};
 use quorate_keyspace::{BlockedId, CommandError, GatewayCursor, Reply};
@@ -331,6 +332,8 @@ pub(crate) struct Stamp {
     pub(crate) few_replicas: bool,
     /// Whether the log is in or just after an outage.
     pub(crate) in_outage: bool,
+    /// The memory that the leader's host can spare.
+    pub(crate) memory: MemoryStamp,
 }
 
 /// Trims excess capacity, because the bytes stay in the log's cache for a while, which counts only their length.
@@ -743,7 +746,7 @@ impl Outbox {
         }
         let (gateway_node, gateway_start, gateway_epoch) = (self.node, self.start, self.epoch);
         let header = move || {
-            let Stamp { time_ms, seed, memory_short, few_replicas, in_outage } = stamp();
+            let Stamp { time_ms, seed, memory_short, few_replicas, in_outage, memory } = stamp();
             Header {
                 semantics: level,
                 time_ms,
@@ -751,6 +754,7 @@ impl Outbox {
                 memory_short,
                 few_replicas,
                 in_outage,
+                memory,
                 term: target.term,
                 gateway_node,
                 gateway_start,

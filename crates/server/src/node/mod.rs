@@ -170,6 +170,7 @@ async fn serve_node(
         listen: args.listen,
         executor,
         process: Process {
+            host_memory: resources::host_memory(),
             memory: allocator::bytes_in_use,
             search_memory: quorate_search::TransientMemory::new(allocator::thread_bytes),
             index_growth: Rc::default(),

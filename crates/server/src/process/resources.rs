@@ -8,9 +8,20 @@
 use std::fs;
 use std::path::Path;
 
+use rustix::process::{Resource, getrlimit};
+
 /// The default of `queue-memory-limit`, the memory for commands and replies in flight.
 pub(crate) fn default_queue_memory() -> usize {
     share_for_queues(memory_bytes(Path::new("/")))
+}
+
+/// The default of `host-memory`.
+pub(crate) fn host_memory() -> Option<u64> {
+    // A resource limit also counts stacks, and memory that the allocator has only reserved.
+    let limits =
+        [Resource::Data, Resource::As].map(|resource| getrlimit(resource).current.map(|bytes| bytes / 4 * 3));
+    let machine = Some(memory_bytes(Path::new("/"))).filter(|bytes| *bytes > 0);
+    limits.into_iter().chain([machine]).flatten().min()
 }
 
 /// The default number of threads that serve connections. More than 8 would only wait for the thread that executes commands.

@@ -193,6 +193,7 @@ fn memory(cx: &Cx<'_>, out: &mut String) {
         "maxmemory": limit,
         "maxmemory_human": human(limit),
         "maxmemory_policy": cx.node.config.get("maxmemory-policy").unwrap_or_default(),
+        "request_memory_limit": cx.node.replica.with_keyspace(Keyspace::request_memory_limit).unwrap_or(0),
         "allocator_frag_ratio": "1.00",
         "allocator_frag_bytes": 0,
         "allocator_rss_ratio": "1.00",

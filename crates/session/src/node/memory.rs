@@ -19,6 +19,8 @@ use crate::search::indexer::margin_bytes;
 const CONNECTION_BYTES: usize = 4 << 10;
 /// A connection's memory use is updated when it has changed by this much, and once per second.
 const STEP_BYTES: usize = 4 << 10;
+/// Without `maxmemory`, this part of the host's memory stays free for fragmentation and for the kernel.
+const HOST_RESERVE_PARTS: u64 = 10;
 
 /// The bytes in use that do not count towards `maxmemory`, because eviction would not free them: the queues to other nodes and to the disk,
 /// the log's memory, and `startup`. Excluding the last makes a small limit apply to the data. Client buffers count, as in Redis.
@@ -38,10 +40,14 @@ pub(crate) fn memory_probe(
 ) -> MemoryProbe {
     let (in_use, startup, graphs) = (process.memory, process.startup, process.graphs.clone());
     let (search, index_growth) = (process.search_memory.clone(), process.index_growth.clone());
+    let detected = process.host_memory;
     Rc::new(move || {
         let (limit, in_use) = (config.maxmemory(), in_use());
+        let host = Some(config.host_memory()).filter(|bytes| *bytes > 0).or(detected);
+        let free = host.map(|host| host.saturating_sub(in_use));
         if limit == 0 {
-            return Memory { used: in_use, ..Memory::default() };
+            let is_host_full = host.is_some_and(|host| in_use > host - host / HOST_RESERVE_PARTS);
+            return Memory { used: in_use, free, is_host_full, ..Memory::default() };
         }
         // Writes can outrun the indexes. The estimate is rough, so it counts only where a rebuild might no longer fit.
         let in_use = in_use + index_growth.get().saturating_sub(margin_bytes(limit) / 2);
@@ -52,7 +58,7 @@ pub(crate) fn memory_probe(
             in_use
         };
         let (samples, tenacity) = (config.maxmemory_samples(), config.maxmemory_eviction_tenacity());
-        Memory { used, limit, samples, tenacity, elsewhere: 0 }
+        Memory { used, limit, samples, tenacity, elsewhere: 0, free, is_host_full: false }
     })
 }
 

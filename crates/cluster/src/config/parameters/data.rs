@@ -38,6 +38,11 @@ pub(super) const DATA: &[Parameter] = &[
     cluster("hll-sparse-max-bytes", bytes(0, 64 << 10), "3000").doc(
         "Sets the maximum size of a HyperLogLog that uses the sparse encoding.",
     ),
+    cluster("request-steps-max", count(1_000_000, 1_000_000_000_000_000), "10000000000").doc(
+        "Sets the maximum work of one command, transaction or job. A step is about 10 ns. Beyond it, the request fails and is not \
+         applied. Once the requests of one log entry together exceed it, its further requests fail with `-OVERLOADED`. It applies \
+         from cluster version 9 on.",
+    ),
     cluster("script-steps-max", count(1_000_000, 100_000_000_000), "1000000000").doc(
         "Sets the maximum number of Lua instructions in one run of a script or function. Library functions and commands count in \
          proportion to their work. A run that exceeds the limit fails at the same step on every node, and its writes so far are \

@@ -23,6 +23,17 @@ pub(super) const MEMORY: &[Parameter] = &[
          may need memory are rejected with `-OOM` and not applied, on every node and also in transactions and scripts. Every node \
          needs this much memory plus `queue-memory-limit`. 0 means no limit.",
     ),
+    node("host-memory", bytes(0, i64::MAX), "0").doc(
+        "Sets the memory that this node may use. 0 means the least of the host's memory, the cgroup limit, and 75 % of the limits \
+         `RLIMIT_DATA` and `RLIMIT_AS`. The leader derives the default of `request-memory-max` from it. Without `maxmemory`, commands \
+         that may need memory are rejected with `-OOM` once the leader uses 90 % of it. Set it if nodes share a host. If the hosts differ, \
+         set it on every node to the memory of the smallest one.",
+    ),
+    cluster("request-memory-max", bytes(0, i64::MAX), "0").doc(
+        "Sets the maximum memory that one command, transaction, script or job may add to the keys and use temporarily. Beyond it, a \
+         command or a transaction fails with `-OOM` and is not applied, and a script is ended. 0 means half of what the leader has \
+         left of `host-memory`, but with `maxmemory` at most twice that limit or 128 MB, whichever is more. It applies from cluster version 9 on.",
+    ),
     cluster("maxmemory-policy", Kind::Enum(&EvictionPolicy::NAMES), "noeviction").doc(
         "Selects which keys are evicted at `maxmemory`. Among all keys (`allkeys`) or those with a TTL (`volatile`), it evicts the \
          least recently used (`lru`), the least frequently used (`lfu`), the next to expire (`ttl`) or random ones (`random`). \

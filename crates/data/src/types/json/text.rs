@@ -23,6 +23,8 @@ pub struct TextWriter<'a> {
     out: Vec<u8>,
     format: Format<'a>,
     depth: usize,
+    /// The memory limit of the request, if it is below the size limit.
+    bytes_max: usize,
 }
 
 impl Document {
@@ -40,10 +42,24 @@ impl<'a> TextWriter<'a> {
         bytes: usize,
         write: impl FnOnce(&mut Self) -> Result,
     ) -> Result<Vec<u8>> {
+        Self::write_within(format, bytes, usize::MAX, write)
+    }
+
+    /// Like [`Self::write`]. A text of more than `bytes_max` fails with [`CommandError::REQUEST_MEMORY`].
+    pub fn write_within(
+        format: Format<'a>,
+        bytes: usize,
+        bytes_max: usize,
+        write: impl FnOnce(&mut Self) -> Result,
+    ) -> Result<Vec<u8>> {
         if bytes > STRING_BYTES_MAX {
             return Err(TOO_LONG);
         }
-        let mut writer = Self { out: Vec::with_capacity(bytes + bytes / 2 + 16), format, depth: 0 };
+        if bytes > bytes_max {
+            return Err(CommandError::REQUEST_MEMORY);
+        }
+        let out = Vec::with_capacity(bytes + bytes / 2 + 16);
+        let mut writer = Self { out, format, depth: 0, bytes_max: bytes_max.min(STRING_BYTES_MAX) };
         write(&mut writer)?;
         Ok(writer.out)
     }
@@ -112,8 +128,12 @@ impl<'a> TextWriter<'a> {
     /// Also enforces the size limit.
     #[inline]
     fn whitespace(&mut self, text: &[u8], count: usize) -> Result {
-        if self.out.len() + text.len() * count >= STRING_BYTES_MAX {
-            return Err(TOO_LONG);
+        if self.out.len() + text.len() * count >= self.bytes_max {
+            return Err(if self.bytes_max < STRING_BYTES_MAX {
+                CommandError::REQUEST_MEMORY
+            } else {
+                TOO_LONG
+            });
         }
         if !text.is_empty() {
             (0..count).for_each(|_| self.out.extend_from_slice(text));

@@ -5,20 +5,22 @@
 use super::{Member, Set, View};
 use crate::encodings::EncodingRules;
 
-/// Calls `take` for each member of the intersection, until it returns false. There must be at least one set.
+/// Calls `take` for each member of the intersection, until it returns false. Returns how many members it has tested. There must be at
+/// least one set.
 pub fn intersection<'a>(
     rules: &EncodingRules,
     sets: &mut [&'a Set],
     mut take: impl FnMut(Member<'a>) -> bool,
-) {
+) -> usize {
     sets.sort_by_key(|set| set.len());
-    let [first, others @ ..] = sets else { return };
-    for member in first.iter() {
+    let [first, others @ ..] = sets else { return 0 };
+    for (position, member) in first.iter().enumerate() {
         let in_all = others.iter().all(|set| std::ptr::eq(*set, *first) || set.has(rules, member));
         if in_all && !take(member) {
-            return;
+            return position + 1;
         }
     }
+    first.len()
 }
 
 impl Set {

@@ -20,6 +20,8 @@ pub(super) struct Large {
     by_member: Tree<Hashed>,
     /// The heap bytes of the members.
     heap_bytes: usize,
+    /// The total length of the members.
+    pub(super) member_bytes: usize,
     pub(super) expirations: Expirations,
 }
 
@@ -97,8 +99,9 @@ impl Large {
             return None;
         }
         let heap_bytes = all.iter().map(|scored| scored.member.heap_bytes()).sum();
+        let member_bytes = all.iter().map(|scored| scored.member.as_bytes().len()).sum();
         let (by_rank, by_member) = (Tree::from_ordered(all), Tree::from_ordered(members));
-        Some(Self { by_rank, by_member, heap_bytes, expirations: Expirations::default() })
+        Some(Self { by_rank, by_member, heap_bytes, member_bytes, expirations: Expirations::default() })
     }
 
     pub(super) fn by_rank(&self) -> &Tree<ScoredMember> {
@@ -158,6 +161,7 @@ impl Large {
         }
         let bytes = SmallBytes::new(member);
         self.heap_bytes += bytes.heap_bytes();
+        self.member_bytes += member.len();
         self.by_rank.insert_at(&Ranked { score, member }, ScoredMember { score, member: bytes.clone() });
         self.by_member.insert_at(&search_key, Hashed { hash: search_key.hash, score, member: bytes });
     }
@@ -182,6 +186,7 @@ impl Large {
         let removed = self.by_member.remove_at(&SearchKey::new(rules, member));
         assert_eq!(removed.member.as_bytes(), member, "both trees have the same members");
         self.heap_bytes -= removed.member.heap_bytes();
+        self.member_bytes -= member.len();
         self.expirations.remove(member);
     }
 

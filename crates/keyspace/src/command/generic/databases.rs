@@ -6,6 +6,7 @@ use quorate_data::{error::CommandError, glob::Glob, number::parse_i64, random::R
 use quorate_inject::{Bug, is_injected};
 
 use super::flush_slots;
+use crate::command::estimates::{LOOKUP_STEPS, glob_steps};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::command::scripts::scripting::is_flush_mode;
@@ -31,9 +32,13 @@ fn reply_keys<'a>(
 ) -> Result<(), CommandError> {
     let glob = Glob::new(pattern);
     let mut found: Vec<&[u8]> = Vec::new();
+    let mut visited = 0;
     for record in records {
         let key = record.key.as_bytes();
-        if pattern == b"*" || glob.matches(key)? {
+        let is_match = if pattern == b"*" { Ok(true) } else { glob.matches(key) };
+        visited += 1;
+        reply.set_scanned(visited * LOOKUP_STEPS + glob_steps(&glob));
+        if is_match? {
             found.push(key);
         }
     }
@@ -142,7 +147,7 @@ fn reply_scan<'a, I: Iterator<Item = (u64, Option<&'a Record>)>>(
             && only_slot.is_none_or(|only| only == slot(record.key.as_bytes()))
             && options.matches(record.key.as_bytes())
     };
-    let page = options.page(cursor, from, |record| record.is_some_and(is_wanted))?;
+    let page = options.page(cursor, from, |record| record.is_some_and(is_wanted), reply)?;
     page.reply(reply, 1, |reply, record| record.iter().for_each(|record| reply.bulk(record.key.as_bytes())));
     Ok(())
 }
@@ -212,6 +217,10 @@ fn flush(ctx: &mut WriteCtx<'_>, databases: Range<usize>, reply: &mut Reply<'_>)
     ctx.keyspace.check_flush_in_region(databases.clone())?;
     if drops_indexes {
         ctx.keyspace.flush_search_indexes(databases.clone(), slots.is_some());
+    }
+    if slots.is_some() {
+        let keys = databases.clone().map(|db| ctx.keyspace.databases[db].table.len() as u64);
+        reply.set_scanned(keys.sum::<u64>() * LOOKUP_STEPS);
     }
     for db in databases {
         match &slots {

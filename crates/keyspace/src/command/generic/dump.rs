@@ -8,6 +8,7 @@ use quorate_data::rdb::{self, PayloadError, Version};
 use quorate_data::value::Value;
 
 use super::keys::notify_replaced;
+use crate::command::estimates::{SORT_STEPS, visit};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::patterns::locks::check_copy;
 use crate::command::reply::Reply;
@@ -146,10 +147,17 @@ pub(crate) fn restore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
     }
     let ttl = parse_i64(ctx.arg(2)).ok_or(CommandError::NOT_AN_INTEGER)?;
     let ttl = u64::try_from(ttl).map_err(|_| BAD_TTL)?;
-    let (payload, rules, level) = (ctx.arg(3), ctx.rules(), ctx.keyspace.level());
+    let (payload, level) = (ctx.arg(3), ctx.keyspace.level());
+    // The value takes more memory than its unpacked bytes.
+    let unpacked_bytes_max = usize::try_from(ctx.limits().bytes / 4).unwrap_or(usize::MAX);
+    let mut rules = ctx.rules();
+    rules.unpacked_bytes_max = unpacked_bytes_max;
     let error = |refused: PayloadError| match refused {
         PayloadError::Footer => BAD_FOOTER,
         PayloadError::Format => BAD_FORMAT,
+        PayloadError::TooLarge if unpacked_bytes_max < rdb::DECOMPRESSED_BYTES_MAX => {
+            CommandError::REQUEST_MEMORY
+        }
         PayloadError::TooLarge => TOO_LARGE,
     };
     if let Some(base) = base {
@@ -166,6 +174,9 @@ pub(crate) fn restore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
         true => queues::admit(ctx, rdb::restore_queue(payload, &rules, level).map_err(error)?)?,
         false => rdb::restore(payload, &rules, level).map_err(error)?,
     };
+    let size = value.size();
+    reply.set_scanned(visit(size, SORT_STEPS));
+    ctx.keyspace.charge_bytes(size.memory, size.bytes);
     let expire_at_ms = match ttl {
         0 => None,
         ttl if options.at => Some(ttl),

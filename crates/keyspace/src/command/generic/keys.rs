@@ -2,9 +2,11 @@
 
 use quorate_data::error::CommandError;
 use quorate_data::number::parse_i64;
+use quorate_data::size::JOB_BYTES;
 use quorate_data::types::string::Str;
 use quorate_data::value::{Parts, Value};
 
+use crate::command::estimates::SORT_STEPS;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::patterns::locks::check_copy;
 use crate::command::reply::Reply;
@@ -345,7 +347,13 @@ pub(crate) fn memory_usage(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(
     };
     let key = ctx.arg(2);
     match ctx.peek(key) {
-        Some(value) => reply.count(estimate_bytes(key, value, samples)),
+        Some(value) => {
+            if samples > SAMPLES_DEFAULT {
+                let size = value.size_up_to((samples as u64).saturating_mul(JOB_BYTES));
+                reply.set_scanned(size.elements.min(samples as u64) * SORT_STEPS);
+            }
+            reply.count(estimate_bytes(key, value, samples));
+        }
         None => reply.null(),
     }
     Ok(())

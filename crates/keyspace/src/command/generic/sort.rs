@@ -8,13 +8,17 @@ use std::cmp::Ordering;
 use quorate_data::encodings::EncodingRules;
 use quorate_data::error::CommandError;
 use quorate_data::number::{parse_f64, parse_i64};
+use quorate_data::size::LIST_ELEMENT_BYTES;
 use quorate_data::types::list::List;
 use quorate_data::value::Value;
 
 use self::pattern::Pattern;
+use crate::command::cost::{Inputs, total_len};
+use crate::command::estimates::{BYTES_PER_STEP, LOOKUP_STEPS, SORT_STEPS, visit};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::command::types::sorted_sets::{number_as_c, text};
+use crate::state::budget::Charge;
 use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
 
@@ -122,13 +126,7 @@ fn sorted<'v>(
     options: &mut Options<'_>,
 ) -> Result<Vec<Bytes<'v>>, CommandError> {
     let value = (view.get)(key);
-    let mut elements: Vec<Bytes<'v>> = match value {
-        None => Vec::new(),
-        Some(Value::List(list)) => list.iter_from(0).map(Cow::Borrowed).collect(),
-        Some(Value::Set(set)) => set.iter().map(text).collect(),
-        Some(Value::SortedSet(set)) => set.iter().map(|(member, _)| Cow::Borrowed(member)).collect(),
-        Some(_) => return Err(CommandError::WRONG_TYPE),
-    };
+    let mut elements = elements_of(value)?;
     let is_set = matches!(value, Some(Value::Set(_)));
     if options.unsorted && is_set && (options.store.is_some() || view.in_script) {
         // As in Redis, a stored result or one that a script sees must depend only on the members.
@@ -277,4 +275,68 @@ fn find_store(args: &[&[u8]], step: usize) -> Option<usize> {
         };
     }
     found
+}
+
+/// The charge of SORT and SORT_RO.
+pub(crate) fn estimate(inputs: &Inputs<'_>) -> Charge {
+    /// The memory of an element with its weight, and with the buffer of the sort.
+    const ELEMENT_BYTES: u64 = 128;
+    let Ok(options) = Options::parse(&inputs.args[2..], inputs.command.is_write(), true) else {
+        return Charge::default();
+    };
+    let key = inputs.args[1];
+    let source = inputs.size(key);
+    let selected = u64::try_from(options.count).map_or(source.elements, |count| count.min(source.elements));
+
+    // Each lookup of a pattern copies and hashes the element and the pattern.
+    let pattern_steps = 2 * LOOKUP_STEPS + total_len(inputs.args) / BYTES_PER_STEP;
+    let patterns = options.get.len() as u64;
+    let comparisons = u64::from(source.elements.max(1).ilog2());
+    let steps = visit(source, SORT_STEPS + pattern_steps)
+        .saturating_add(source.bytes / BYTES_PER_STEP * (comparisons + patterns))
+        .saturating_add(selected.saturating_mul(patterns).saturating_mul(pattern_steps));
+    let mut charge = Charge { steps, stored: 0, temporary: source.elements * ELEMENT_BYTES };
+    // Looking up the patterns would take as long as the command.
+    if steps > inputs.keyspace.settings.request_steps_max {
+        return charge;
+    }
+
+    let view = View { get: &|key| inputs.get(key), rules: inputs.keyspace.settings.rules, in_script: false };
+    let has_keys = |pattern: &Pattern<'_>| !pattern.is_constant();
+    let needs_lookups =
+        options.by.iter().any(has_keys) || options.store.is_some() && options.get.iter().any(has_keys);
+    let elements = if needs_lookups { elements_of(inputs.get(key)).unwrap_or_default() } else { Vec::new() };
+    // An upper bound of the bytes that a pattern finds for this many elements.
+    let found_bytes = |pattern: &Pattern<'_>, count: u64| {
+        if matches!(pattern, Pattern::Itself) {
+            return source.bytes;
+        }
+        let lengths = elements.iter().filter_map(|element| Some(pattern.find(&view, element)?.len() as u64));
+        let (sum, longest) = lengths.fold((0, 0), |(sum, longest), len| (sum + len, len.max(longest)));
+        sum.min(longest * count)
+    };
+
+    if let Some(pattern) = &options.by {
+        let bytes = found_bytes(pattern, source.elements);
+        let steps = (bytes / BYTES_PER_STEP).saturating_mul(1 + comparisons);
+        charge = charge.plus(Charge { steps, stored: 0, temporary: if options.alpha { bytes } else { 0 } });
+    }
+    if options.store.is_some() {
+        for pattern in if options.get.is_empty() { &[Pattern::Itself][..] } else { &options.get } {
+            let stored = found_bytes(pattern, selected) + selected * LIST_ELEMENT_BYTES;
+            charge = charge.plus(Charge { steps: stored / BYTES_PER_STEP, stored, temporary: 0 });
+        }
+    }
+    charge
+}
+
+/// The elements of a value that can be sorted.
+fn elements_of(value: Option<&Value>) -> Result<Vec<Bytes<'_>>, CommandError> {
+    Ok(match value {
+        None => Vec::new(),
+        Some(Value::List(list)) => list.iter_from(0).map(Cow::Borrowed).collect(),
+        Some(Value::Set(set)) => set.iter().map(text).collect(),
+        Some(Value::SortedSet(set)) => set.iter().map(|(member, _)| Cow::Borrowed(member)).collect(),
+        Some(_) => return Err(CommandError::WRONG_TYPE),
+    })
 }

@@ -18,6 +18,7 @@ use crate::command::invoke::context::WriteCtx;
 use crate::command::invoke::{Call, Source};
 use crate::command::reply::Reply;
 use crate::command::{Flags, resolve_logged};
+use crate::state::budget::Enforcement;
 use crate::state::keyspace::Keyspace;
 use crate::state::txn_locks::{CommitRecord, LockScope, TxnId};
 use crate::state::users::NODE_USER;
@@ -186,6 +187,7 @@ impl Keyspace {
         (self.memory_short, self.few_replicas) =
             (lacks.0 && is_injected(Bug::ParticipantRejectsCommit), false);
         self.events.cdc.participant_lacks_memory = lacks.0;
+        let enforcement = std::mem::replace(&mut self.budget.enforcement, Enforcement::Committed);
         while let Ok(Some(step)) = take_step(&mut steps) {
             if let [BY, user] = step.args[..] {
                 self.caller = number(user).unwrap_or(NODE_USER);
@@ -209,6 +211,7 @@ impl Keyspace {
         }
         (self.meta.time_ms, self.caller) = (before_ms.max(time_ms), caller);
         (self.memory_short, self.few_replicas) = lacks;
+        self.budget.enforcement = enforcement;
         self.events.cdc.participant_lacks_memory = false;
         self.fire_skipped_timers(before, stood_still);
         self.date_changes(log_ms, log_ms);

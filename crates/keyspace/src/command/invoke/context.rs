@@ -24,6 +24,7 @@ use crate::state::blocked_clients::{BLOCKED_BYTES_MAX, BlockRequest};
 use crate::state::database::Database;
 use crate::state::events::NotifyFlags;
 use crate::state::keyspace::{Expiry, Keyspace, is_past};
+use crate::state::request_limits::Limits;
 use crate::state::table::Record;
 
 /// The context of a read-only command: the state after the last applied entry.
@@ -38,6 +39,8 @@ pub struct ReadCtx<'a> {
     now_ms: u64,
     /// The read is for a client of this node, outside of any log entry, so the reply may include node-local data.
     is_node_local: bool,
+    /// No log entry executes it, so the limits are those of this node.
+    is_outside_log: bool,
     /// A script outside the log has called the command.
     is_in_script: bool,
     /// The latest expiry time up to `now_ms` that the reply depends on and that the log time has not reached; 0 if none.
@@ -241,6 +244,7 @@ impl<'a> ReadCtx<'a> {
             seed,
             now_ms,
             is_node_local: false,
+            is_outside_log: false,
             is_in_script: false,
             needs_ms,
             first_key_hash,
@@ -248,10 +252,14 @@ impl<'a> ReadCtx<'a> {
         }
     }
 
-    /// Sets the user that the command runs as.
+    /// Marks the read as one outside the log, by this user.
     #[inline]
-    pub(crate) fn with_user(self, user: u64) -> Self {
-        Self { user, ..self }
+    pub(crate) fn outside_log(self, user: u64) -> Self {
+        Self { user, is_outside_log: true, ..self }
+    }
+
+    pub(super) fn is_outside_log(&self) -> bool {
+        self.is_outside_log
     }
 
     /// Whether the user may read all keys with this command.
@@ -367,6 +375,11 @@ impl<'a> WriteCtx<'a> {
     /// Whether the user may read all keys with this command.
     pub(crate) fn may_read_all_keys(&self) -> bool {
         self.keyspace.may_read_all_keys(self.keyspace.caller, self.args)
+    }
+
+    /// The limits that the handler must observe itself.
+    pub(crate) fn limits(&self) -> Limits {
+        self.keyspace.budget.limits()
     }
 
     /// Counts a key in INFO's `keyspace_hits` or `keyspace_misses`. Call it if the reply shows the key's value or absence.

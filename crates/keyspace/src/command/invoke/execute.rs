@@ -166,7 +166,7 @@ impl Keyspace {
         } else {
             let merged = self.regions().and_then(|regions| self.merged_copy(regions, command, db, args));
             let (keyspace, db) = merged.as_deref().map_or((self, db), |merged| (merged, 0));
-            let ctx = ReadCtx::new(keyspace, db, args, now_ms, seed).with_user(user).node_local();
+            let ctx = ReadCtx::new(keyspace, db, args, now_ms, seed).outside_log(user).node_local();
             if let Some(expiry_ms) = ctx.invoke(command, reply) {
                 return ReadOutcome::NeedsTime(expiry_ms);
             }

@@ -1,13 +1,15 @@
-//! Calls the handler of a command: with its context, panic containment, and the hooks that record changes. No other module calls one.
+//! Calls the handler of a command: with its charge, its context, panic containment, and the hooks that record changes. No other module calls one.
 //!
 //! | module | contents |
 //! |---|---|
 //! | `execute` | resolves and admits a read or a command of a log entry, and invokes it |
+//! | `charge` | charges the command for its work and its memory |
 //! | `context` | what a handler can access |
 //! | `meter`, `panic_isolation` | statistics; a panic fails only its command |
 //! | `searches` | passes the searches of a read-only transaction or script to the node |
 //! | `view_keys`, `speculation` | execution in a read view, and on copies of keys |
 
+mod charge;
 pub(crate) mod context;
 pub(crate) mod execute;
 mod isolated;
@@ -57,9 +59,30 @@ pub(crate) struct Executed {
 }
 
 impl Keyspace {
-    /// Executes a command during apply. An error replaces what the handler has replied.
+    /// Executes a command during apply, unless it would exceed a limit of its request.
     #[inline(always)]
     pub(super) fn invoke(
+        &mut self,
+        command: &'static Command,
+        call: Call<'_>,
+        reply: &mut Reply<'_>,
+    ) -> Executed {
+        match self.charge_command(command, call.db, call.args, reply) {
+            Ok(before) => {
+                let executed = self.invoke_charged(command, call, reply);
+                self.charge_outcome(before, reply);
+                executed
+            }
+            Err(limit) => {
+                reply.error(&limit.command_error());
+                Executed::default()
+            }
+        }
+    }
+
+    /// An error replaces what the handler has replied.
+    #[inline(always)]
+    fn invoke_charged(
         &mut self,
         command: &'static Command,
         call: Call<'_>,
@@ -86,7 +109,11 @@ impl Keyspace {
                 return Executed::default();
             }
             _ => {
-                ReadCtx::new(self, db, args, self.time_ms(), seed).invoke(command, reply);
+                let ctx = ReadCtx::new(self, db, args, self.time_ms(), seed);
+                if let Err(error) = ctx.invoke_checked(command, reply) {
+                    self.note_failure(&error);
+                }
+
                 return Executed::default();
             }
         };
@@ -131,6 +158,7 @@ impl Keyspace {
             Err(INTERNAL_ERROR)
         });
         if let Err(error) = result {
+            self.note_failure(&error);
             reply.rollback(mark);
             reply.error(&error);
         }
@@ -148,9 +176,19 @@ impl Keyspace {
 }
 
 impl ReadCtx<'_> {
-    /// Executes a read. If the reply depends on an expiry time that the log has not reached, it writes nothing and returns that time.
+    /// Executes a read outside the log. If the reply depends on an expiry time that the log has not reached, it writes nothing and returns that time.
     #[inline(always)]
     pub(crate) fn invoke(&self, command: &Command, reply: &mut Reply<'_>) -> Option<u64> {
+        match self.check_limits(command, reply) {
+            Ok(()) => _ = self.invoke_checked(command, reply),
+            Err(error) => reply.error(&error),
+        }
+        self.needs_ms()
+    }
+
+    /// Executes a read that is within its limits. An error has also been written to the reply.
+    #[inline(always)]
+    fn invoke_checked(&self, command: &Command, reply: &mut Reply<'_>) -> Outcome {
         let mark = reply.mark();
         let result = contain(|| {
             panic_if_injected(self.arg(1));
@@ -158,21 +196,20 @@ impl ReadCtx<'_> {
         });
         if self.needs_ms().is_some() {
             reply.rollback(mark);
-            return self.needs_ms();
+            return Ok(());
         }
         if !reply.must_repeat() {
             self.keyspace.count_lookups(self.lookups(), reply);
         }
-        if let Err(error) = result.unwrap_or(Err(INTERNAL_ERROR)) {
+        result.unwrap_or(Err(INTERNAL_ERROR)).inspect_err(|error| {
             reply.rollback(mark);
-            reply.error(&error);
-        }
-        None
+            reply.error(error);
+        })
     }
 
     /// Runs a read only to learn the size of its reply, or the keys that it looks up.
     pub(crate) fn dry_run(&self, command: &Command, reply: &mut Reply<'_>) {
-        contain(|| self.call(command, reply));
+        contain(|| self.check_limits(command, reply).and_then(|()| self.call(command, reply)));
     }
 
     /// A large reply is measured before it is built (R203).

@@ -16,6 +16,8 @@ use crate::command::invoke::meter::Meter;
 pub const REFUSABLE_BYTES: usize = 1 << 20;
 /// How much a buffer may hold before the size of its last reply is known. Most replies are smaller, and are written only once.
 const DRAFT_BYTES: usize = 16 << 20;
+/// The most work for measuring the replies of a transaction ahead: that of 8 GB.
+const AHEAD_STEPS_MAX: u64 = 2 << 30;
 /// The size limit of [`Reply::try_short`].
 const SHORT_BYTES: usize = 64 << 10;
 
@@ -266,11 +268,17 @@ impl<'a> Reply<'a> {
             return;
         };
         let (mut scratch, mut bytes) = (Vec::new(), 0);
+        let mut steps = 0;
         for write in writers {
             scratch.clear();
             let mut reply = Reply::new(&mut scratch, out.protocol).preview(self.is_preview).limited(0);
             write(&mut reply);
             bytes += if reply.is_too_large() { 0 } else { reply.encoded_len() };
+            // The remaining replies are then measured one by one, if the limits of the request allow them.
+            steps += reply.reported_steps(0);
+            if steps > AHEAD_STEPS_MAX {
+                break;
+            }
         }
         if out.reserve(bytes, ReplyKind::Write) != Reservation::Granted {
             self.omitted += bytes;

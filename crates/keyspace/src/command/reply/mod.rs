@@ -4,6 +4,7 @@ mod limits;
 mod neutral;
 mod preview;
 pub(crate) mod recorded_reply;
+mod work;
 
 use std::cell::Cell;
 
@@ -56,6 +57,10 @@ pub struct Reply<'a> {
     is_preview: bool,
     /// See [`Reply::set_work`].
     work: u32,
+    /// See [`Reply::begin_work`].
+    argument_steps: u64,
+    /// See [`Reply::set_scanned`].
+    scanned: u64,
 }
 
 struct Out<'a> {
@@ -156,17 +161,9 @@ impl<'a> Reply<'a> {
             is_neutral: false,
             is_preview: false,
             work: 0,
+            argument_steps: 0,
+            scanned: 0,
         }
-    }
-
-    /// Records the steps that a command on a document or a filter has taken, even if it fails. A read that is executed twice counts once.
-    pub(crate) fn set_work(&mut self, steps: usize) {
-        self.work = u32::try_from(steps).unwrap_or(u32::MAX);
-    }
-
-    /// That work in script steps, for the budget of a script or a job.
-    pub(crate) fn script_steps(&self) -> u64 {
-        8 * u64::from(self.work)
     }
 
     /// Removes the size limit at cluster versions that have none.
@@ -185,6 +182,12 @@ impl<'a> Reply<'a> {
     pub fn set_too_large(&mut self) {
         self.bytes_left = Some(0);
         self.is_cut = true;
+    }
+
+    /// Writes an error in place of a reply that was too large and has been rolled back.
+    pub(crate) fn replace_too_large(&mut self, error: &CommandError) {
+        self.bytes_left = Some(BYTES_MAX);
+        self.error(error);
     }
 
     /// The approximate size of the elements in bytes, excluding those that were rolled back.

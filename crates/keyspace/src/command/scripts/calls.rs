@@ -14,6 +14,11 @@ use crate::state::keyspace::Keyspace;
 
 const UNKNOWN_COMMAND: CommandError = CommandError::fixed("ERR Unknown Redis command called from script");
 
+/// The work that the fixed charge of a call already covers.
+const INCLUDED_STEPS: u64 = 500;
+/// The work of converting one line of a reply to Lua.
+const LINE_STEPS: u64 = 6;
+
 /// One run of a script, as its commands see it.
 pub(super) trait Calls<'a> {
     /// The keyspace, and the ID of the user that runs the script.
@@ -21,6 +26,14 @@ pub(super) trait Calls<'a> {
 
     /// Observes the calls.
     fn meter(&self) -> Option<&'a dyn Meter>;
+
+    /// The memory limit of the interpreter.
+    fn memory(&self) -> usize;
+
+    /// Whether a command has exceeded a limit of the request.
+    fn has_exceeded_limit(&self) -> bool {
+        false
+    }
 
     /// Rejects an admitted command that this run may not execute.
     fn check_flags(&self, command: &'static Command, args: &[&[u8]]) -> Result<(), CommandError>;
@@ -36,8 +49,7 @@ pub(super) trait Calls<'a> {
         let protocol = if shared.resp.get() == 3 { Protocol::Resp3 } else { Protocol::Resp2 };
         let (keyspace, user) = self.caller();
         let (start, level) = (out.len(), keyspace.level());
-        let bytes_max =
-            if level.measures_contents { keyspace.settings.script_memory_max } else { usize::MAX };
+        let bytes_max = if level.measures_contents { self.memory() } else { usize::MAX };
         let mut reply = Reply::new(out, protocol).bounded(level).limited(bytes_max).metered(self.meter());
         if shared.is_acl_check.get() {
             return acl_check_cmd(keyspace, user, args, &mut reply);
@@ -47,14 +59,23 @@ pub(super) trait Calls<'a> {
             Ok(Some(name)) => self.call_by_real_name(&[&[&name[..]], &args[1..]].concat(), &mut reply),
             Err(_) => reply.reject(None, CallContext::Script, &UNKNOWN_COMMAND),
         }
-        if let steps @ 1.. = reply.script_steps() {
-            // Beyond the budget, the next charge ends the script.
-            _ = shared.charge(steps);
-        }
+        let mut steps = reply.script_steps();
+        let command_steps = reply.argument_steps() + reply.scanned();
         let bytes = reply.encoded_len() - start;
         if reply.is_truncated() || bytes > bytes_max {
             out.truncate(start);
             put_oversized_reply(out, bytes);
+        }
+
+        if level.charges_commands {
+            steps += (command_steps + conversion_steps(&out[start..])).saturating_sub(INCLUDED_STEPS);
+        }
+        // Beyond the budget, the next charge ends the script.
+        if steps > 0 {
+            _ = shared.charge(steps);
+        }
+        if self.has_exceeded_limit() {
+            shared.exhaust();
         }
         if self.is_abandoned() {
             shared.abandon();
@@ -84,6 +105,14 @@ pub(super) trait Calls<'a> {
         if !is_injected(Bug::ScriptNotTracked) {
             self.caller().0.track_read(db, command, args, reply);
         }
+    }
+}
+
+/// The work of converting the elements of an aggregate reply to Lua values.
+fn conversion_steps(reply: &[u8]) -> u64 {
+    match reply {
+        [b'*' | b'%' | b'~', ..] => LINE_STEPS * memchr::memchr_iter(b'\n', reply).count() as u64,
+        _ => 0,
     }
 }
 

@@ -61,7 +61,7 @@ pub(crate) struct Reader<'a> {
 
 impl<'a> Reader<'a> {
     pub(crate) fn context(self, args: &'a [&'a [u8]]) -> ReadCtx<'a> {
-        ReadCtx::new(self.keyspace, self.db, args, self.now_ms, self.seed).with_user(self.user)
+        ReadCtx::new(self.keyspace, self.db, args, self.now_ms, self.seed).outside_log(self.user)
     }
 }
 
@@ -81,17 +81,19 @@ impl ReadOnlyScript<'_> {
         let (keys, args) = keys_and_args(line, CommandError::NOT_AN_INTEGER).ok()?;
         let (keyspace, needs_log) = (reader.keyspace, Cell::new(false));
         let (level, rules) = (keyspace.level(), &keyspace.settings);
-        let mut calls = ReadOnlyCalls { reader, meter: reply.meter(), needs_log: &needs_log };
+        let memory = rules.interpreter_bytes(keyspace.read_limits());
+        let mut calls = ReadOnlyCalls { reader, memory, meter: reply.meter(), needs_log: &needs_log };
         let name = || self.function.map_or_else(|| self.sha.to_string(), str::to_owned);
         let mut interpreter = keyspace.scripts.take_interpreter(level);
         let compiled = interpreter.run(
             &code,
             &Invocation { function: self.function, keys, args },
-            RunOptions { seed: reader.seed, steps: rules.script_steps_max, memory: rules.script_memory_max },
+            RunOptions { seed: reader.seed, steps: rules.script_steps_max, memory },
             &mut |args, shared, out| calls.call(args, shared, out),
             Some(lines),
             &mut |result| put_result(result, ReplyKind::Read, level, &|error| failure(error, &name()), reply),
         );
+        reply.set_scanned(interpreter.steps());
         keyspace.scripts.return_after_read(interpreter);
         compiled.ok().filter(|_| !needs_log.get())
     }
@@ -100,6 +102,8 @@ impl ReadOnlyScript<'_> {
 /// Executes the commands that such a script calls.
 struct ReadOnlyCalls<'a> {
     reader: Reader<'a>,
+    /// The memory limit of the interpreter.
+    memory: usize,
     meter: Option<&'a dyn Meter>,
     needs_log: &'a Cell<bool>,
 }
@@ -111,6 +115,10 @@ impl<'a> Calls<'a> for ReadOnlyCalls<'a> {
 
     fn meter(&self) -> Option<&'a dyn Meter> {
         self.meter
+    }
+
+    fn memory(&self) -> usize {
+        self.memory
     }
 
     fn check_flags(&self, command: &'static Command, _: &[&[u8]]) -> Result<(), CommandError> {

@@ -20,6 +20,7 @@ use crate::command::invoke::{Call, Source};
 use crate::command::reply::{Reply, ReplyKind};
 use crate::command::scripts::shebang;
 use crate::command::{Command, Control, Flags, Handler};
+use crate::state::budget::Exceeded;
 use crate::state::key::KnownHash;
 use crate::state::keyspace::Keyspace;
 
@@ -173,6 +174,12 @@ fn compile_error(message: String) -> CommandError {
     CommandError::new(format!("ERR Error compiling script (new function): {message}"))
 }
 
+/// How a script has failed.
+#[derive(Clone, Copy)]
+struct Failure {
+    is_out_of_memory: bool,
+}
+
 /// Runs a script or a function.
 pub(crate) fn run(
     ctx: &mut WriteCtx<'_>,
@@ -192,18 +199,34 @@ pub(crate) fn run(
     let (kind, level) = (Cell::new(ReplyKind::Read), ctx.keyspace.level());
     let mut calls = ScriptCalls::new(ctx, declared_flags, reply.meter());
     let run = calls.run();
+    let exceeded = Cell::new(None);
     let mut call = |args: &[&[u8]], shared: &SharedState, out: &mut Vec<u8>| {
         calls.call(args, shared, out);
         kind.set(calls.kind);
+        exceeded.set(calls.keyspace.budget.exceeded());
+    };
+    let failure = Cell::new(None);
+    let failed = |error: &ScriptError| {
+        failure.set(Some(Failure { is_out_of_memory: error.is_out_of_memory() }));
+        exceeded.get().map_or_else(|| failed(error), Exceeded::script_error)
     };
     let ran = interpreter.run(code, job, run, &mut call, lines.as_mut(), &mut |result| {
-        put_result(result, kind.get(), level, failed, reply)
+        put_result(result, kind.get(), level, &failed, reply)
     });
     if let Err(message) = ran {
         reply.error(&not_compiled(message));
     }
     let (sleep_ms, written) = (calls.sleep_ms, calls.written);
     ctx.sleep(sleep_ms);
+    if level.charges_commands {
+        let budget = &mut ctx.keyspace.budget;
+        budget.add_steps(interpreter.steps());
+        match failure.get() {
+            Some(_) if interpreter.steps() >= run.steps => budget.set_exceeded(Exceeded::ScriptSteps),
+            Some(Failure { is_out_of_memory: true }) => budget.set_exceeded(Exceeded::ScriptMemory),
+            _ => {}
+        }
+    }
     if ctx.keyspace.level().hashes_script_writes {
         reply.hash_writes(written);
     }
@@ -317,12 +340,7 @@ impl<'a> ScriptCalls<'a> {
 
     /// The seed and the limits for the interpreter.
     pub(crate) fn run(&self) -> RunOptions {
-        let rules = &self.keyspace.settings;
-        RunOptions {
-            seed: self.seed,
-            steps: self.keyspace.script_steps_max(),
-            memory: rules.script_memory_max,
-        }
+        RunOptions { seed: self.seed, steps: self.keyspace.script_steps_max(), memory: self.memory() }
     }
 
     fn execute(&mut self, command: &'static Command, args: &[&[u8]], reply: &mut Reply<'_>) {
@@ -344,10 +362,12 @@ impl<'a> ScriptCalls<'a> {
         {
             self.keyspace.known_hash = KnownHash::new(key, hash);
         }
+        let request_steps = self.keyspace.budget.charged().steps;
         self.sleep_ms += self
             .keyspace
             .invoke(command, Call { db, args, seed, source: Source::Command(self.lookups) }, reply)
             .sleep_ms;
+        self.keyspace.budget.reset_steps(request_steps);
         // Lua may reuse the address of the key.
         self.keyspace.known_hash = KnownHash::default();
         if command.control == Control::Select {
@@ -365,6 +385,14 @@ impl<'a> Calls<'a> for ScriptCalls<'a> {
 
     fn meter(&self) -> Option<&'a dyn Meter> {
         self.meter
+    }
+
+    fn memory(&self) -> usize {
+        self.keyspace.settings.interpreter_bytes(self.keyspace.budget.limits())
+    }
+
+    fn has_exceeded_limit(&self) -> bool {
+        self.keyspace.budget.exceeded().is_some()
     }
 
     fn check_flags(&self, command: &'static Command, args: &[&[u8]]) -> Outcome {

@@ -15,6 +15,7 @@ use quorate_data::{
     value::{Parts, Value},
 };
 
+use crate::command::estimates::{encoding_steps, glob_steps};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::state::keyspace::Expiry;
@@ -152,14 +153,19 @@ pub(crate) fn whole_digest(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
     ctx.depend_on_all_databases();
     let keyspace = ctx.keyspace;
     let mut digest = Digest::default();
+    let mut steps = 0;
     for (db, database) in keyspace.databases.iter().enumerate() {
         let records = || database.table.iter_from(0).map(|(_, record)| record);
         let mut live = records().filter(|record| !keyspace.is_expired(record)).peekable();
         if live.peek().is_some() {
             digest.database(db);
         }
-        live.for_each(|record| digest.record(record));
+        for record in live {
+            digest.record(record);
+            steps += encoding_steps(record.value.size());
+        }
     }
+    reply.set_scanned(steps);
     reply.simple(&digest.text());
     Ok(())
 }
@@ -285,7 +291,10 @@ pub(crate) fn htstats_key(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 
 /// `DEBUG STRINGMATCH-LEN pattern string`: whether the pattern matches.
 pub(crate) fn stringmatch_len(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    reply.int(Glob::new(ctx.arg(2)).matches(ctx.arg(3))?.into());
+    let glob = Glob::new(ctx.arg(2));
+    let is_match = glob.matches(ctx.arg(3));
+    reply.set_scanned(glob_steps(&glob));
+    reply.int(is_match?.into());
     Ok(())
 }
 

@@ -50,13 +50,21 @@ pub(crate) const fn session(family: Family, name: &'static str, arity: i32, flag
         control: Control::None,
         only_reports: None,
         effects: Effects::VALUE,
+        cost: Cost::REPLY.stores_nothing(),
         handler: Handler::Session,
     }
 }
 
 /// See [`Handler::Read`].
-pub(crate) const fn read(of: Family, name: &'static str, arity: i32, flags: Flags, run: ReadFn) -> Command {
-    Command { handler: Handler::Read(run), ..session(of, name, arity, flags) }
+pub(crate) const fn read(
+    of: Family,
+    name: &'static str,
+    arity: i32,
+    flags: Flags,
+    cost: Cost,
+    run: ReadFn,
+) -> Command {
+    Command { handler: Handler::Read(run), cost: cost.stores_nothing(), ..session(of, name, arity, flags) }
 }
 
 /// See [`Handler::Write`].
@@ -66,9 +74,10 @@ pub(crate) const fn write(
     arity: i32,
     flags: Flags,
     effects: Effects,
+    cost: Cost,
     run: WriteFn,
 ) -> Command {
-    Command { handler: Handler::Write(run), effects, ..session(of, name, arity, flags) }
+    Command { handler: Handler::Write(run), effects, cost, ..session(of, name, arity, flags) }
 }
 
 /// See [`Handler::Connection`].
@@ -77,9 +86,14 @@ pub(crate) const fn connection(
     name: &'static str,
     arity: i32,
     flags: Flags,
+    cost: Cost,
     run: ReadFn,
 ) -> Command {
-    Command { handler: Handler::Connection(run), ..session(of, name, arity, flags) }
+    Command {
+        handler: Handler::Connection(run),
+        cost: cost.stores_nothing(),
+        ..session(of, name, arity, flags)
+    }
 }
 
 /// A command that needs one of these subcommands.
@@ -109,8 +123,8 @@ impl Command {
     }
 
     /// Turns a command of the session into [`Handler::SessionOrWrite`].
-    pub(crate) const fn or_write(self, effects: Effects, run: WriteFn) -> Self {
-        Self { handler: Handler::SessionOrWrite(run), effects, ..self }
+    pub(crate) const fn or_write(self, effects: Effects, cost: Cost, run: WriteFn) -> Self {
+        Self { handler: Handler::SessionOrWrite(run), effects, cost, ..self }
     }
 }
 

@@ -1,5 +1,6 @@
 //! [`Command`]: the record that describes a command. A feature asks the record, never the name.
 
+pub(crate) mod cost;
 mod docs;
 mod effects;
 pub(super) mod family;
@@ -13,6 +14,7 @@ use quorate_data::level::{Behaviour, NEWEST, behaviour};
 use quorate_data::types::json::is_simple_path;
 use quorate_inject::{Bug, is_injected};
 
+pub(crate) use self::cost::{Cost, CostKind};
 pub use self::effects::Merge;
 pub(crate) use self::effects::*;
 pub use self::{docs::*, flags::*, keys::*, props::*};
@@ -123,6 +125,8 @@ pub struct Command {
     pub only_reports: Option<ArgsPredicate>,
     /// How its changes of keys are translated.
     pub(crate) effects: Effects,
+    /// How it is charged for its work and its memory.
+    pub(crate) cost: Cost,
     /// What executes it.
     pub handler: Handler,
 }

@@ -19,19 +19,19 @@ pub(super) static COMMANDS: &[Command] = &[container(ACL, "acl", flags!(), ACL_S
     .summary("Container for commands about users and what they may do.")];
 
 static ACL_SUBCOMMANDS: &[Command] = &[
-    read(ACL, "acl|cat", -2, OPEN, acl::cat)
+    read(ACL, "acl|cat", -2, OPEN, Cost::REPLY, acl::cat)
         .since("6.0.0")
         .summary("Lists the categories of commands, or the commands of one.")
         .arguments(&[arg("category", "string").optional()])
         .note("Commands are listed in the order of the command table."),
-    write(ACL, "acl|deluser", -3, ADMIN, Effects::SERVER_STATE, acl::deluser)
+    write(ACL, "acl|deluser", -3, ADMIN, Effects::SERVER_STATE, Cost::REMOVAL, acl::deluser)
         .props(props!(PRIMARY_REGION AUDITED))
         .since("6.0.0")
         .complexity("O(N) in the number of users")
         .summary("Deletes users and closes their connections, on every node.")
         .arguments(&[arg("username", "string").multiple()])
         .note("Takes effect on each node as soon as that node applies the command."),
-    read(ACL, "acl|dryrun", -4, ADMIN, acl::dryrun)
+    read(ACL, "acl|dryrun", -4, ADMIN, Cost::REPLY, acl::dryrun)
         .nested(Nested::Inspected(3))
         .since("7.0.0")
         .summary("Tells whether a user may do what a command line says, without doing it.")
@@ -44,13 +44,13 @@ static ACL_SUBCOMMANDS: &[Command] = &[
         .since("6.0.0")
         .summary("Makes a password that nobody can guess.")
         .arguments(&[arg("bits", "integer").optional()]),
-    read(ACL, "acl|getuser", 3, ADMIN, acl::getuser)
+    read(ACL, "acl|getuser", 3, ADMIN, Cost::REPLY, acl::getuser)
         .since("6.0.0")
         .complexity("O(N) in the number of rules of the user")
         .summary("Tells the rules of a user, part by part.")
         .arguments(&[arg("username", "string")]),
     session(ACL, "acl|help", 2, flags!(LOADING STALE)).since("6.0.0").summary("Lists the subcommands."),
-    read(ACL, "acl|list", 2, ADMIN, acl::list)
+    read(ACL, "acl|list", 2, ADMIN, Cost::REPLY, acl::list)
         .since("6.0.0")
         .complexity("O(N) in the number of users")
         .summary("Tells the rules of all users, a line for each."),
@@ -71,7 +71,7 @@ static ACL_SUBCOMMANDS: &[Command] = &[
         .complexity("O(N) in the number of users")
         .summary("Fails: users are in the log, not in a file.")
         .note(NO_ACL_FILE),
-    write(ACL, "acl|setuser", -3, ADMIN, Effects::SERVER_STATE, acl::setuser)
+    write(ACL, "acl|setuser", -3, ADMIN, Effects::SERVER_STATE, Cost::ARGUMENTS, acl::setuser)
         .props(props!(PRIMARY_REGION AUDITED))
         .secrets(Secrets::AclRules)
         .since("6.0.0")
@@ -83,7 +83,7 @@ static ACL_SUBCOMMANDS: &[Command] = &[
              SHA-256 hashes. A user's rules may take up to 1 MiB. Rules may name Redis commands that Quorate \
              does not implement.",
         ),
-    read(ACL, "acl|users", 2, ADMIN, acl::users)
+    read(ACL, "acl|users", 2, ADMIN, Cost::REPLY, acl::users)
         .since("6.0.0")
         .complexity("O(N) in the number of users")
         .summary("Lists the names of all users."),

@@ -18,7 +18,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("3.0.0")
         .summary("Container for commands about the cluster."),
     // Its cursor is valid on every node, so unlike Valkey's it has no key specification.
-    read(CLUSTER, "clusterscan", -2, flags!(READONLY), databases::scan)
+    read(CLUSTER, "clusterscan", -2, flags!(READONLY), Cost::REPLY, databases::scan)
         .level(7)
         .categories(categories!(KEYSPACE))
         .props(props!(ALL_KEYS))

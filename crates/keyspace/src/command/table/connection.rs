@@ -67,7 +67,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .categories(categories!())
         .since("2.4.0")
         .summary("Container for commands about connections."),
-    connection(CONNECTION, "echo", 2, flags!(LOADING STALE FAST), connection::echo)
+    connection(CONNECTION, "echo", 2, flags!(LOADING STALE FAST), Cost::ARGUMENTS, connection::echo)
         .props(props!(NO_DATA))
         .summary("Answers the given text.")
         .arguments(&[arg("message", "string")]),
@@ -89,7 +89,7 @@ pub(super) static COMMANDS: &[Command] = &[
         )
         .optional()])
         .note("Reports the Redis version whose replies Quorate follows."),
-    connection(CONNECTION, "ping", -1, flags!(FAST), connection::ping)
+    connection(CONNECTION, "ping", -1, flags!(FAST), Cost::ARGUMENTS, connection::ping)
         .props(props!(ON_WITNESS WHILE_SUBSCRIBED NO_DATA))
         .control(Control::Ping)
         .summary("Answers PONG or the given text.")
@@ -103,7 +103,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .control(Control::Reset)
         .since("6.2.0")
         .summary("Sets the connection back to how it began."),
-    connection(CONNECTION, "select", 2, flags!(LOADING STALE FAST), connection::select)
+    connection(CONNECTION, "select", 2, flags!(LOADING STALE FAST), Cost::REMOVAL, connection::select)
         .props(props!(SETS_STATE))
         .control(Control::Select)
         .summary("Chooses the database of the connection.")

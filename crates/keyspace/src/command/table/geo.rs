@@ -52,7 +52,7 @@ const fn stored_after<const OPTIONS: usize, const DISTANCES: bool>(word: &'stati
 }
 
 pub(super) static COMMANDS: &[Command] = &[
-    write(GEO, "geoadd", -5, flags!(WRITE DENYOOM), ADD, geo::geoadd)
+    write(GEO, "geoadd", -5, flags!(WRITE DENYOOM), ADD, Cost::ARGUMENTS, geo::geoadd)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("3.2.0")
         .complexity("O(log(N)) for each member")
@@ -64,7 +64,7 @@ pub(super) static COMMANDS: &[Command] = &[
             block("data", &[arg("longitude", "double"), arg("latitude", "double"), arg("member", "string")])
                 .multiple(),
         ]),
-    read(GEO, "geodist", -4, flags!(READONLY), geo::geodist)
+    read(GEO, "geodist", -4, flags!(READONLY), Cost::ARGUMENTS, geo::geodist)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("3.2.0")
         .complexity("O(log(N))")
@@ -74,42 +74,50 @@ pub(super) static COMMANDS: &[Command] = &[
             "Sine and cosine are computed identically on every platform, so the last digit may differ from \
              Redis.",
         ),
-    read(GEO, "geohash", -2, flags!(READONLY), geo::geohash)
+    read(GEO, "geohash", -2, flags!(READONLY), Cost::ARGUMENTS, geo::geohash)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("3.2.0")
         .complexity("O(log(N)) for each member asked for")
         .summary("Returns the geohashes of places.")
         .arguments(&[key("key", 0), arg("member", "string").optional().multiple()]),
-    read(GEO, "geopos", -2, flags!(READONLY), geo::geopos)
+    read(GEO, "geopos", -2, flags!(READONLY), Cost::ARGUMENTS, geo::geopos)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("3.2.0")
         .complexity("O(log(N)) for each member asked for")
         .summary("Returns the coordinates of places.")
         .arguments(&[key("key", 0), arg("member", "string").optional().multiple()]),
-    write(GEO, "georadius", -6, flags!(WRITE DENYOOM MOVABLEKEYS), RADIUS, geo::georadius)
-        .keys(&[
-            range(1, 0, 1, key_flags!(RO ACCESS)),
-            stored_after::<6, false>("STORE"),
-            stored_after::<6, true>("STOREDIST"),
-        ])
-        .props(props!(HEAVY STORES_MUCH))
-        .since("3.2.0")
-        .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
-        .summary("Returns or stores the places within a distance from a point.")
-        .arguments(&[
-            key("key", 0),
-            arg("longitude", "double"),
-            arg("latitude", "double"),
-            arg("radius", "double"),
-            UNIT,
-            token("withcoord", "WITHCOORD").optional(),
-            token("withdist", "WITHDIST").optional(),
-            token("withhash", "WITHHASH").optional(),
-            COUNT,
-            ORDER,
-            STORE,
-        ]),
-    read(GEO, "georadius_ro", -6, flags!(READONLY), geo::georadius_ro)
+    write(
+        GEO,
+        "georadius",
+        -6,
+        flags!(WRITE DENYOOM MOVABLEKEYS),
+        RADIUS,
+        Cost::estimated(geo::estimate_radius),
+        geo::georadius,
+    )
+    .keys(&[
+        range(1, 0, 1, key_flags!(RO ACCESS)),
+        stored_after::<6, false>("STORE"),
+        stored_after::<6, true>("STOREDIST"),
+    ])
+    .props(props!(HEAVY STORES_MUCH))
+    .since("3.2.0")
+    .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
+    .summary("Returns or stores the places within a distance from a point.")
+    .arguments(&[
+        key("key", 0),
+        arg("longitude", "double"),
+        arg("latitude", "double"),
+        arg("radius", "double"),
+        UNIT,
+        token("withcoord", "WITHCOORD").optional(),
+        token("withdist", "WITHDIST").optional(),
+        token("withhash", "WITHHASH").optional(),
+        COUNT,
+        ORDER,
+        STORE,
+    ]),
+    read(GEO, "georadius_ro", -6, flags!(READONLY), Cost::estimated(geo::estimate_radius), geo::georadius_ro)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .props(props!(HEAVY_FROM_8))
         .since("3.2.10")
@@ -127,46 +135,61 @@ pub(super) static COMMANDS: &[Command] = &[
             COUNT,
             ORDER,
         ]),
-    write(GEO, "georadiusbymember", -5, flags!(WRITE DENYOOM MOVABLEKEYS), RADIUS, geo::georadiusbymember)
-        .keys(&[
-            range(1, 0, 1, key_flags!(RO ACCESS)),
-            stored_after::<5, false>("STORE"),
-            stored_after::<5, true>("STOREDIST"),
-        ])
-        .props(props!(HEAVY STORES_MUCH))
-        .since("3.2.0")
-        .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
-        .summary("Returns or stores the places within a distance from a member.")
-        .arguments(&[
-            key("key", 0),
-            arg("member", "string"),
-            arg("radius", "double"),
-            UNIT,
-            token("withcoord", "WITHCOORD").optional(),
-            token("withdist", "WITHDIST").optional(),
-            token("withhash", "WITHHASH").optional(),
-            COUNT,
-            ORDER,
-            STORE,
-        ]),
-    read(GEO, "georadiusbymember_ro", -5, flags!(READONLY), geo::georadiusbymember_ro)
-        .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
-        .props(props!(HEAVY_FROM_8))
-        .since("3.2.10")
-        .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
-        .summary("Returns the places within a distance from a member.")
-        .arguments(&[
-            key("key", 0),
-            arg("member", "string"),
-            arg("radius", "double"),
-            UNIT,
-            token("withcoord", "WITHCOORD").optional(),
-            token("withdist", "WITHDIST").optional(),
-            token("withhash", "WITHHASH").optional(),
-            COUNT,
-            ORDER,
-        ]),
-    read(GEO, "geosearch", -7, flags!(READONLY), geo::geosearch)
+    write(
+        GEO,
+        "georadiusbymember",
+        -5,
+        flags!(WRITE DENYOOM MOVABLEKEYS),
+        RADIUS,
+        Cost::estimated(geo::estimate_radius_by_member),
+        geo::georadiusbymember,
+    )
+    .keys(&[
+        range(1, 0, 1, key_flags!(RO ACCESS)),
+        stored_after::<5, false>("STORE"),
+        stored_after::<5, true>("STOREDIST"),
+    ])
+    .props(props!(HEAVY STORES_MUCH))
+    .since("3.2.0")
+    .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
+    .summary("Returns or stores the places within a distance from a member.")
+    .arguments(&[
+        key("key", 0),
+        arg("member", "string"),
+        arg("radius", "double"),
+        UNIT,
+        token("withcoord", "WITHCOORD").optional(),
+        token("withdist", "WITHDIST").optional(),
+        token("withhash", "WITHHASH").optional(),
+        COUNT,
+        ORDER,
+        STORE,
+    ]),
+    read(
+        GEO,
+        "georadiusbymember_ro",
+        -5,
+        flags!(READONLY),
+        Cost::estimated(geo::estimate_radius_by_member),
+        geo::georadiusbymember_ro,
+    )
+    .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
+    .props(props!(HEAVY_FROM_8))
+    .since("3.2.10")
+    .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
+    .summary("Returns the places within a distance from a member.")
+    .arguments(&[
+        key("key", 0),
+        arg("member", "string"),
+        arg("radius", "double"),
+        UNIT,
+        token("withcoord", "WITHCOORD").optional(),
+        token("withdist", "WITHDIST").optional(),
+        token("withhash", "WITHHASH").optional(),
+        COUNT,
+        ORDER,
+    ]),
+    read(GEO, "geosearch", -7, flags!(READONLY), Cost::estimated(geo::estimate_search), geo::geosearch)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .props(props!(HEAVY_FROM_8))
         .since("6.2.0")
@@ -183,19 +206,27 @@ pub(super) static COMMANDS: &[Command] = &[
             token("withhash", "WITHHASH").optional(),
         ])
         .note("The last digit of a distance may differ from Redis."),
-    write(GEO, "geosearchstore", -8, flags!(WRITE DENYOOM), SEARCH, geo::geosearchstore)
-        .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, 0, 1, key_flags!(RO ACCESS))])
-        .props(props!(HEAVY STORES_MUCH READS_DATA))
-        .since("6.2.0")
-        .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
-        .summary("Stores the places within a circle, a rectangle or a polygon.")
-        .arguments(&[
-            key("destination", 0),
-            key("source", 1),
-            FROM,
-            BY,
-            ORDER,
-            COUNT,
-            token("storedist", "STOREDIST").optional(),
-        ]),
+    write(
+        GEO,
+        "geosearchstore",
+        -8,
+        flags!(WRITE DENYOOM),
+        SEARCH,
+        Cost::estimated(geo::estimate_search),
+        geo::geosearchstore,
+    )
+    .keys(&[range(1, 0, 1, key_flags!(OW UPDATE)), range(2, 0, 1, key_flags!(RO ACCESS))])
+    .props(props!(HEAVY STORES_MUCH READS_DATA))
+    .since("6.2.0")
+    .complexity("O(N+M*log(M)) for N members in the cells around the shape, M of which lie within")
+    .summary("Stores the places within a circle, a rectangle or a polygon.")
+    .arguments(&[
+        key("destination", 0),
+        key("source", 1),
+        FROM,
+        BY,
+        ORDER,
+        COUNT,
+        token("storedist", "STOREDIST").optional(),
+    ]),
 ];

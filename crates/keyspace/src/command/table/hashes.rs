@@ -18,23 +18,23 @@ const INCR_FLOAT: Effects = SET
     .merge(Merge::Combines);
 
 pub(super) static COMMANDS: &[Command] = &[
-    write(HASH, "hdel", -3, flags!(WRITE FAST), Effects::removal(Op::HDel), hashes::hdel)
+    write(HASH, "hdel", -3, flags!(WRITE FAST), Effects::removal(Op::HDel), Cost::REMOVAL, hashes::hdel)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .since("2.0.0")
         .complexity("O(N) in the number of fields named")
         .summary("Removes fields from a hash.")
         .arguments(&[key("key", 0), arg("field", "string").multiple()]),
-    read(HASH, "hexists", 3, flags!(READONLY FAST), hashes::hexists)
+    read(HASH, "hexists", 3, flags!(READONLY FAST), Cost::ARGUMENTS, hashes::hexists)
         .keys(&[range(1, 0, 1, key_flags!(RO))])
         .since("2.0.0")
         .summary("Tells whether a hash has a field.")
         .arguments(&[key("key", 0), arg("field", "string")]),
-    read(HASH, "hget", 3, flags!(READONLY FAST), hashes::hget)
+    read(HASH, "hget", 3, flags!(READONLY FAST), Cost::REPLY, hashes::hget)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("2.0.0")
         .summary("Returns the value of a field of a hash.")
         .arguments(&[key("key", 0), arg("field", "string")]),
-    read(HASH, "hgetall", 2, flags!(READONLY), hashes::hgetall)
+    read(HASH, "hgetall", 2, flags!(READONLY), Cost::REPLY, hashes::hgetall)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("2.0.0")
         .complexity("O(N) in the number of fields")
@@ -42,43 +42,51 @@ pub(super) static COMMANDS: &[Command] = &[
         .tips(&["nondeterministic_output_order"])
         .arguments(&[key("key", 0)])
         .note("The order of a large hash depends only on its contents, and is the same on every node."),
-    write(HASH, "hincrby", 4, flags!(WRITE DENYOOM FAST), INCR, hashes::hincrby)
+    write(HASH, "hincrby", 4, flags!(WRITE DENYOOM FAST), INCR, Cost::ARGUMENTS, hashes::hincrby)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .props(props!(ADDITIVE))
         .since("2.0.0")
         .summary("Adds to the integer in a field of a hash.")
         .arguments(&[key("key", 0), arg("field", "string"), arg("increment", "integer")]),
-    write(HASH, "hincrbyfloat", 4, flags!(WRITE DENYOOM FAST), INCR_FLOAT, hashes::hincrbyfloat)
-        .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
-        .props(props!(ADDITIVE))
-        .since("2.6.0")
-        .summary("Adds to the floating point number in a field of a hash.")
-        .arguments(&[key("key", 0), arg("field", "string"), arg("increment", "double")]),
-    read(HASH, "hkeys", 2, flags!(READONLY), hashes::hkeys)
+    write(
+        HASH,
+        "hincrbyfloat",
+        4,
+        flags!(WRITE DENYOOM FAST),
+        INCR_FLOAT,
+        Cost::ARGUMENTS,
+        hashes::hincrbyfloat,
+    )
+    .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
+    .props(props!(ADDITIVE))
+    .since("2.6.0")
+    .summary("Adds to the floating point number in a field of a hash.")
+    .arguments(&[key("key", 0), arg("field", "string"), arg("increment", "double")]),
+    read(HASH, "hkeys", 2, flags!(READONLY), Cost::REPLY, hashes::hkeys)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("2.0.0")
         .complexity("O(N) in the number of fields")
         .summary("Returns all fields of a hash.")
         .tips(&["nondeterministic_output_order"])
         .arguments(&[key("key", 0)]),
-    read(HASH, "hlen", 2, flags!(READONLY FAST), hashes::hlen)
+    read(HASH, "hlen", 2, flags!(READONLY FAST), Cost::ARGUMENTS, hashes::hlen)
         .keys(&[range(1, 0, 1, key_flags!(RO))])
         .since("2.0.0")
         .summary("Tells the number of fields of a hash.")
         .arguments(&[key("key", 0)]),
-    read(HASH, "hmget", -3, flags!(READONLY FAST), hashes::hmget)
+    read(HASH, "hmget", -3, flags!(READONLY FAST), Cost::REPLY, hashes::hmget)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("2.0.0")
         .complexity("O(N) in the number of fields named")
         .summary("Returns the values of several fields of a hash.")
         .arguments(&[key("key", 0), arg("field", "string").multiple()]),
-    write(HASH, "hmset", -4, flags!(WRITE DENYOOM FAST), SET, hashes::hmset)
+    write(HASH, "hmset", -4, flags!(WRITE DENYOOM FAST), SET, Cost::ARGUMENTS, hashes::hmset)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("2.0.0")
         .complexity("O(N) in the number of fields set")
         .summary("Sets fields of a hash. HSET does the same.")
         .arguments(&[key("key", 0), FIELDS_AND_VALUES]),
-    read(HASH, "hrandfield", -2, flags!(READONLY), hashes::hrandfield)
+    read(HASH, "hrandfield", -2, flags!(READONLY), Cost::REPLY, hashes::hrandfield)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("6.2.0")
         .complexity("O(N) in the number of fields returned")
@@ -90,7 +98,7 @@ pub(super) static COMMANDS: &[Command] = &[
                 .optional(),
         ])
         .note("A negative count may ask for up to 2^24 fields."),
-    read(HASH, "hscan", -3, flags!(READONLY), hashes::hscan)
+    read(HASH, "hscan", -3, flags!(READONLY), Cost::REPLY, hashes::hscan)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("2.8.0")
         .complexity("O(1) for each call; O(N) in the number of fields for all calls of a scan")
@@ -107,23 +115,23 @@ pub(super) static COMMANDS: &[Command] = &[
             "A large hash is scanned in the order of a keyed hash, which is the same on every node. A \
              cursor remains valid on another node and after a failover.",
         ),
-    write(HASH, "hset", -4, flags!(WRITE DENYOOM FAST), SET, hashes::hset)
+    write(HASH, "hset", -4, flags!(WRITE DENYOOM FAST), SET, Cost::ARGUMENTS, hashes::hset)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("2.0.0")
         .complexity("O(N) in the number of fields set")
         .summary("Sets fields of a hash to values.")
         .arguments(&[key("key", 0), FIELDS_AND_VALUES]),
-    write(HASH, "hsetnx", 4, flags!(WRITE DENYOOM FAST), SET_NEW, hashes::hsetnx)
+    write(HASH, "hsetnx", 4, flags!(WRITE DENYOOM FAST), SET_NEW, Cost::ARGUMENTS, hashes::hsetnx)
         .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
         .since("2.0.0")
         .summary("Sets a field of a hash unless it is there already.")
         .arguments(&[key("key", 0), arg("field", "string"), arg("value", "string")]),
-    read(HASH, "hstrlen", 3, flags!(READONLY FAST), hashes::hstrlen)
+    read(HASH, "hstrlen", 3, flags!(READONLY FAST), Cost::ARGUMENTS, hashes::hstrlen)
         .keys(&[range(1, 0, 1, key_flags!(RO))])
         .since("3.2.0")
         .summary("Tells the length of the value of a field of a hash.")
         .arguments(&[key("key", 0), arg("field", "string")]),
-    read(HASH, "hvals", 2, flags!(READONLY), hashes::hvals)
+    read(HASH, "hvals", 2, flags!(READONLY), Cost::REPLY, hashes::hvals)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("2.0.0")
         .complexity("O(N) in the number of fields")

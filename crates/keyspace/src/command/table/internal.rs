@@ -22,7 +22,7 @@ const EVICT: Effects = Effects::VALUE
 
 /// A write that exists from cluster version `level` on.
 const fn internal(name: &'static str, arity: i32, level: u16, effects: Effects, handler: WriteFn) -> Command {
-    write(INTERNAL, name, arity, flags!(WRITE INTERNAL), effects, handler).level(level)
+    write(INTERNAL, name, arity, flags!(WRITE INTERNAL), effects, Cost::ARGUMENTS, handler).level(level)
 }
 
 pub(super) static COMMANDS: &[Command] = &[
@@ -47,9 +47,17 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Drops keys because the leader is short of memory."),
     internal("\0reclaim", 1, 5, Effects::IMPLICIT, internal::reclaim)
         .summary("Frees keys past their deadline because somebody has looked for one."),
-    write(PUBSUB, "\0listeners", -4, flags!(WRITE INTERNAL), Effects::VALUE, pubsub::listeners)
-        .level(6)
-        .summary("Says how many listen to what, for commands of the same entry that publish."),
+    write(
+        PUBSUB,
+        "\0listeners",
+        -4,
+        flags!(WRITE INTERNAL),
+        Effects::VALUE,
+        Cost::ARGUMENTS,
+        pubsub::listeners,
+    )
+    .level(6)
+    .summary("Says how many listen to what, for commands of the same entry that publish."),
     internal("\0hold", -5, 6, Effects::VALUE, two_phase_commit::prepare)
         .summary("Has a transaction over several shards hold keys."),
     internal("\0verdict", -4, 6, Effects::VALUE, two_phase_commit::commit)
@@ -64,15 +72,15 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Says who has done their part of it, or that its origin knows of it."),
     internal("\0void", 2, 6, Effects::VALUE, two_phase_commit::abort)
         .summary("Asks what became of it, and sees to it that that stays so."),
-    write(GENERIC, "\0put", -4, flags!(WRITE INTERNAL), Effects::VALUE, rewrite::put)
+    write(GENERIC, "\0put", -4, flags!(WRITE INTERNAL), Effects::VALUE, Cost::ARGUMENTS, rewrite::put)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])
         .summary("Gives a key the value that a command over several shards has left."),
-    write(GENERIC, "\0gone", -2, flags!(WRITE INTERNAL), Effects::VALUE, rewrite::remove)
+    write(GENERIC, "\0gone", -2, flags!(WRITE INTERNAL), Effects::VALUE, Cost::ARGUMENTS, rewrite::remove)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])
         .summary("Removes a key that a command over several shards has removed."),
-    write(LUA, "\0script", 2, flags!(WRITE INTERNAL), Effects::VALUE, rewrite::script)
+    write(LUA, "\0script", 2, flags!(WRITE INTERNAL), Effects::VALUE, Cost::ARGUMENTS, rewrite::script)
         .level(6)
         .summary("Remembers a script that has run over several shards."),
     write(
@@ -81,6 +89,7 @@ pub(super) static COMMANDS: &[Command] = &[
         -5,
         flags!(WRITE INTERNAL),
         Effects::VALUE,
+        Cost::ARGUMENTS,
         idempotent_retries::record_result,
     )
     .level(6)
@@ -113,7 +122,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Changes the state of an active-active region."),
     internal("\0indexes", 2, 8, Effects::VALUE, search_indexes::install)
         .summary("Gives a shard the definitions of the search indexes."),
-    read(GENERIC, "\0extract", -4, flags!(READONLY INTERNAL), migrate::extract)
+    read(GENERIC, "\0extract", -4, flags!(READONLY INTERNAL), Cost::REPLY, migrate::extract)
         .keys(&[range(3, -1, 1, key_flags!(RO ACCESS))])
         .summary("Reads keys for MIGRATE."),
 ];

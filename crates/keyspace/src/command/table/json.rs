@@ -6,7 +6,7 @@ use crate::command::types::json::{counted, reads, writes};
 /// Passes a handler the steps that it may take.
 macro_rules! counted {
     ($handler:path) => {
-        |ctx, reply| counted(reply, |reply, steps| $handler(ctx, reply, steps))
+        |ctx, reply| counted(ctx.limits(), reply, |reply, steps| $handler(ctx, reply, steps))
     };
 }
 
@@ -22,7 +22,7 @@ const BY_PATH: &str =
 const BY_VALUE: &str = "The cost of the path, plus O(N) in the size of the values";
 
 const fn reading(name: &'static str, arity: i32, run: ReadFn) -> Command {
-    read(JSON, name, arity, flags!(READONLY), run)
+    read(JSON, name, arity, flags!(READONLY), Cost::METERED, run)
         .level(8)
         .since("8.0.0")
         .keys(const { &[range(1, 0, 1, key_flags!(RO ACCESS))] })
@@ -32,7 +32,7 @@ const fn reading(name: &'static str, arity: i32, run: ReadFn) -> Command {
 
 /// A write that also runs when memory is short.
 const fn changing(name: &'static str, arity: i32, kind: JsonWrite, run: WriteFn) -> Command {
-    write(JSON, name, arity, flags!(WRITE), Effects::json(kind), run)
+    write(JSON, name, arity, flags!(WRITE), Effects::json(kind), Cost::METERED.stores_nothing(), run)
         .level(8)
         .since("8.0.0")
         // A filter in the path reads the document.
@@ -43,7 +43,7 @@ const fn changing(name: &'static str, arity: i32, kind: JsonWrite, run: WriteFn)
 
 /// A write that stores its argument at each match.
 const fn growing(name: &'static str, arity: i32, kind: JsonWrite, run: WriteFn) -> Command {
-    Command { flags: flags!(WRITE DENYOOM), ..changing(name, arity, kind, run) }
+    Command { flags: flags!(WRITE DENYOOM), cost: Cost::METERED, ..changing(name, arity, kind, run) }
         .props(props!(STORES_MUCH))
         .complexity(BY_VALUE)
 }
@@ -142,7 +142,7 @@ pub(super) static COMMANDS: &[Command] = &[
 ];
 
 static DEBUG_SUBCOMMANDS: &[Command] = &[
-    read(JSON, "json.debug|help", 2, flags!(LOADING STALE), reads::debug_help)
+    read(JSON, "json.debug|help", 2, flags!(LOADING STALE), Cost::REPLY, reads::debug_help)
         .level(8)
         .since("8.0.0")
         .summary("Lists the subcommands."),

@@ -66,7 +66,7 @@ const RESTORE_ARGUMENTS: &[Argument] = &[
 ];
 
 pub(super) static COMMANDS: &[Command] = &[
-    write(GENERIC, "lock", -3, flags!(WRITE DENYOOM BLOCKING), Effects::VALUE, locks::lock)
+    write(GENERIC, "lock", -3, flags!(WRITE DENYOOM BLOCKING), Effects::VALUE, Cost::ARGUMENTS, locks::lock)
         .level(6)
         .blocks(blocking::has_block_option)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS INSERT))])
@@ -83,7 +83,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("patience", "integer").after("BLOCK").optional(),
         ])
         .note(OWN_LOCKS),
-    write(GENERIC, "extend", 4, flags!(WRITE FAST), Effects::VALUE, locks::extend)
+    write(GENERIC, "extend", 4, flags!(WRITE FAST), Effects::VALUE, Cost::ARGUMENTS, locks::extend)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .categories(categories!(KEYSPACE LOCK QUEUE))
@@ -94,7 +94,7 @@ pub(super) static COMMANDS: &[Command] = &[
         )
         .arguments(&[key("key", 0), arg("token", "integer"), arg("milliseconds", "integer")])
         .note(OWN_LOCKS),
-    write(GENERIC, "release", -3, flags!(WRITE FAST), Effects::VALUE, locks::release)
+    write(GENERIC, "release", -3, flags!(WRITE FAST), Effects::VALUE, Cost::ARGUMENTS, locks::release)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RM ACCESS DELETE))])
         .categories(categories!(KEYSPACE LOCK QUEUE))
@@ -111,7 +111,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("trace", "string").after("TRACE").optional().level(8),
         ])
         .note(OWN_LOCKS),
-    write(GENERIC, "copy", -3, flags!(WRITE DENYOOM), COPY, keys::copy)
+    write(GENERIC, "copy", -3, flags!(WRITE DENYOOM), COPY, Cost::estimated(estimates::copy), keys::copy)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS)), range(2, 0, 1, key_flags!(OW UPDATE))])
         .props(props!(HEAVY STORES_MUCH COPIES_KEY READS_DATA))
         .since("6.2.0")
@@ -122,28 +122,28 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("destination-db", "integer").after("DB").optional(),
             token("replace", "REPLACE").optional(),
         ]),
-    write(GENERIC, "del", -2, flags!(WRITE), DELETE, keys::del)
+    write(GENERIC, "del", -2, flags!(WRITE), DELETE, Cost::REMOVAL, keys::del)
         .keys(&[range(1, -1, 1, key_flags!(RM DELETE))])
         .props(props!(OWN_KEYS_ONLY))
         .complexity("O(N) in the number of keys")
         .summary("Removes keys.")
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
         .arguments(&[key("key", 0).multiple()]),
-    read(GENERIC, "dump", 2, flags!(READONLY), dump::dump)
+    read(GENERIC, "dump", 2, flags!(READONLY), Cost::estimated(estimates::encoding), dump::dump)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("2.6.0")
         .complexity("O(N) in the number and the length of what the value consists of")
         .summary("Returns a value in Redis's serialization.")
         .tips(&["nondeterministic_output"])
         .arguments(&[key("key", 0)]),
-    read(GENERIC, "exists", -2, flags!(READONLY FAST), keys::exists)
+    read(GENERIC, "exists", -2, flags!(READONLY FAST), Cost::ARGUMENTS, keys::exists)
         .keys(&[range(1, -1, 1, key_flags!(RO))])
         .props(props!(OWN_KEYS_ONLY))
         .complexity("O(N) in the number of keys")
         .summary("Counts which of the keys exist.")
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
         .arguments(&[key("key", 0).multiple()]),
-    write(GENERIC, "expire", -3, flags!(WRITE FAST), EXPIRE, keys::expire)
+    write(GENERIC, "expire", -3, flags!(WRITE FAST), EXPIRE, Cost::REMOVAL, keys::expire)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(OWN_KEYS_ONLY))
         .summary("Lets a key expire in so many seconds.")
@@ -156,7 +156,7 @@ pub(super) static COMMANDS: &[Command] = &[
             )
             .optional(),
         ]),
-    write(GENERIC, "expireat", -3, flags!(WRITE FAST), EXPIRE, keys::expireat)
+    write(GENERIC, "expireat", -3, flags!(WRITE FAST), EXPIRE, Cost::REMOVAL, keys::expireat)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(OWN_KEYS_ONLY))
         .since("1.2.0")
@@ -170,12 +170,12 @@ pub(super) static COMMANDS: &[Command] = &[
             )
             .optional(),
         ]),
-    read(GENERIC, "expiretime", 2, flags!(READONLY FAST), keys::expiretime)
+    read(GENERIC, "expiretime", 2, flags!(READONLY FAST), Cost::ARGUMENTS, keys::expiretime)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("7.0.0")
         .summary("Tells at which Unix time in seconds a key expires.")
         .arguments(&[key("key", 0)]),
-    read(GENERIC, "keys", 2, flags!(READONLY), databases::keys)
+    read(GENERIC, "keys", 2, flags!(READONLY), Cost::estimated(estimates::key_names), databases::keys)
         .categories(categories!(KEYSPACE DANGEROUS))
         .props(props!(ALL_KEYS HEAVY))
         .scans(KeyScan::All)
@@ -202,7 +202,7 @@ pub(super) static COMMANDS: &[Command] = &[
              the source, and the command sends the key again (with REPLACE) or reports it. Not allowed in \
              MULTI or scripts.",
         ),
-    write(GENERIC, "move", 3, flags!(WRITE FAST), RENAME.change(Change::Create), keys::move_key)
+    write(GENERIC, "move", 3, flags!(WRITE FAST), RENAME.change(Change::Create), Cost::ARGUMENTS, keys::move_key)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .props(props!(STORES_MUCH))
         .summary("Moves a key to another database.")
@@ -211,13 +211,13 @@ pub(super) static COMMANDS: &[Command] = &[
         .categories(categories!())
         .since("2.2.3")
         .summary("Container for what is known of a value beside its contents."),
-    write(GENERIC, "persist", 2, flags!(WRITE FAST), Effects::EXPIRY, keys::persist)
+    write(GENERIC, "persist", 2, flags!(WRITE FAST), Effects::EXPIRY, Cost::REMOVAL, keys::persist)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(OWN_KEYS_ONLY))
         .since("2.2.0")
         .summary("Takes the expiry off a key.")
         .arguments(&[key("key", 0)]),
-    write(GENERIC, "pexpire", -3, flags!(WRITE FAST), EXPIRE, keys::pexpire)
+    write(GENERIC, "pexpire", -3, flags!(WRITE FAST), EXPIRE, Cost::REMOVAL, keys::pexpire)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(OWN_KEYS_ONLY))
         .since("2.6.0")
@@ -231,7 +231,7 @@ pub(super) static COMMANDS: &[Command] = &[
             )
             .optional(),
         ]),
-    write(GENERIC, "pexpireat", -3, flags!(WRITE FAST), EXPIRE, keys::pexpireat)
+    write(GENERIC, "pexpireat", -3, flags!(WRITE FAST), EXPIRE, Cost::REMOVAL, keys::pexpireat)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(OWN_KEYS_ONLY))
         .since("2.6.0")
@@ -245,35 +245,35 @@ pub(super) static COMMANDS: &[Command] = &[
             )
             .optional(),
         ]),
-    read(GENERIC, "pexpiretime", 2, flags!(READONLY FAST), keys::pexpiretime)
+    read(GENERIC, "pexpiretime", 2, flags!(READONLY FAST), Cost::ARGUMENTS, keys::pexpiretime)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("7.0.0")
         .summary("Tells at which Unix time in milliseconds a key expires.")
         .arguments(&[key("key", 0)]),
-    read(GENERIC, "pttl", 2, flags!(READONLY FAST), keys::pttl)
+    read(GENERIC, "pttl", 2, flags!(READONLY FAST), Cost::ARGUMENTS, keys::pttl)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .props(props!(OWN_KEYS_ONLY))
         .since("2.6.0")
         .summary("Tells in how many milliseconds a key expires.")
         .tips(&["nondeterministic_output"])
         .arguments(&[key("key", 0)]),
-    read(GENERIC, "randomkey", 1, flags!(READONLY), databases::randomkey)
+    read(GENERIC, "randomkey", 1, flags!(READONLY), Cost::REPLY, databases::randomkey)
         .props(props!(ALL_KEYS))
         .scans(KeyScan::Random)
         .summary("Names some key, each equally likely.")
         .tips(&["request_policy:all_shards", "nondeterministic_output"])
         .note("Never returns an expired key."),
-    write(GENERIC, "rename", 3, flags!(WRITE), RENAME, keys::rename)
+    write(GENERIC, "rename", 3, flags!(WRITE), RENAME, Cost::ARGUMENTS, keys::rename)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(OW UPDATE))])
         .props(props!(OWN_KEYS_ONLY STORES_MUCH COPIES_KEY))
         .summary("Gives a key another name, replacing what has it.")
         .arguments(&[key("key", 0), key("newkey", 1)]),
-    write(GENERIC, "renamenx", 3, flags!(WRITE FAST), RENAME.change(Change::Create), keys::renamenx)
+    write(GENERIC, "renamenx", 3, flags!(WRITE FAST), RENAME.change(Change::Create), Cost::ARGUMENTS, keys::renamenx)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE)), range(2, 0, 1, key_flags!(OW INSERT))])
         .props(props!(OWN_KEYS_ONLY STORES_MUCH COPIES_KEY))
         .summary("Gives a key another name if nothing has it.")
         .arguments(&[key("key", 0), key("newkey", 1)]),
-    write(GENERIC, "restore", -4, flags!(WRITE DENYOOM), RESTORE, dump::restore)
+    write(GENERIC, "restore", -4, flags!(WRITE DENYOOM), RESTORE, Cost::METERED, dump::restore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])
         .categories(categories!(KEYSPACE DANGEROUS))
         .props(props!(STORES_MUCH STARTS_JOBS))
@@ -285,7 +285,7 @@ pub(super) static COMMANDS: &[Command] = &[
             "Each node records IDLETIME and FREQ by its own clock. Zipmaps (before Redis 2.6) are rejected, as are \
              module values other than JSON documents, Bloom filters and cuckoo filters.",
         ),
-    write(SERVER, "restore-asking", -4, flags!(WRITE DENYOOM ASKING), RESTORE, dump::restore)
+    write(SERVER, "restore-asking", -4, flags!(WRITE DENYOOM ASKING), RESTORE, Cost::METERED, dump::restore)
         .keys(&[range(1, 0, 1, key_flags!(OW UPDATE))])
         .categories(categories!(KEYSPACE DANGEROUS))
         .since("3.0.0")
@@ -295,7 +295,7 @@ pub(super) static COMMANDS: &[Command] = &[
         )
         .arguments(RESTORE_ARGUMENTS)
         .note("Like RESTORE."),
-    read(GENERIC, "scan", -2, flags!(READONLY), databases::scan)
+    read(GENERIC, "scan", -2, flags!(READONLY), Cost::REPLY, databases::scan)
         .props(props!(ALL_KEYS))
         .scans(KeyScan::Page)
         .since("2.8.0")
@@ -312,7 +312,7 @@ pub(super) static COMMANDS: &[Command] = &[
             "Keys are returned in the order of a keyed hash, which is the same on every node. A cursor \
              remains valid on another node and after a failover.",
         ),
-    read(GENERIC, "touch", -2, flags!(READONLY FAST), keys::touch)
+    read(GENERIC, "touch", -2, flags!(READONLY FAST), Cost::ARGUMENTS, keys::touch)
         .keys(&[range(1, -1, 1, key_flags!(RO))])
         .props(props!(OWN_KEYS_ONLY TOUCHES))
         .since("3.2.1")
@@ -323,18 +323,18 @@ pub(super) static COMMANDS: &[Command] = &[
         .note(
             "Counts as an access on the node that executes it; in transactions and scripts, on every node.",
         ),
-    read(GENERIC, "ttl", 2, flags!(READONLY FAST), keys::ttl)
+    read(GENERIC, "ttl", 2, flags!(READONLY FAST), Cost::ARGUMENTS, keys::ttl)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .props(props!(OWN_KEYS_ONLY))
         .summary("Tells in how many seconds a key expires.")
         .tips(&["nondeterministic_output"])
         .arguments(&[key("key", 0)]),
-    read(GENERIC, "type", 2, flags!(READONLY FAST), keys::type_name)
+    read(GENERIC, "type", 2, flags!(READONLY FAST), Cost::ARGUMENTS, keys::type_name)
         .keys(&[range(1, 0, 1, key_flags!(RO))])
         .props(props!(OWN_KEYS_ONLY))
         .summary("Names the type of a key's value.")
         .arguments(&[key("key", 0)]),
-    write(GENERIC, "unlink", -2, flags!(WRITE FAST), DELETE, keys::del)
+    write(GENERIC, "unlink", -2, flags!(WRITE FAST), DELETE, Cost::REMOVAL, keys::del)
         .keys(&[range(1, -1, 1, key_flags!(RM DELETE))])
         .props(props!(OWN_KEYS_ONLY))
         .since("4.0.0")
@@ -373,7 +373,7 @@ static MEMORY_SUBCOMMANDS: &[Command] = &[
         .summary("Says in words how the node fares with its memory.")
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
         .note("The text differs from Redis's."),
-    read(SERVER, "memory|help", 2, flags!(LOADING STALE), keys::memory_help)
+    read(SERVER, "memory|help", 2, flags!(LOADING STALE), Cost::REPLY, keys::memory_help)
         .since("4.0.0")
         .summary("Lists the subcommands."),
     session(SERVER, "memory|malloc-stats", 2, flags!())
@@ -392,7 +392,7 @@ static MEMORY_SUBCOMMANDS: &[Command] = &[
         .summary("Tells what the node's memory is used for.")
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])
         .note("Fields that Quorate does not measure are 0."),
-    read(SERVER, "memory|usage", -3, flags!(READONLY), keys::memory_usage)
+    read(SERVER, "memory|usage", -3, flags!(READONLY), Cost::REPLY, keys::memory_usage)
         .keys(&[range(2, 0, 1, key_flags!(RO))])
         .since("4.0.0")
         .complexity("O(N) in the number of samples")
@@ -402,13 +402,13 @@ static MEMORY_SUBCOMMANDS: &[Command] = &[
 ];
 
 static OBJECT_SUBCOMMANDS: &[Command] = &[
-    read(GENERIC, "object|encoding", 3, flags!(READONLY), keys::object_encoding)
+    read(GENERIC, "object|encoding", 3, flags!(READONLY), Cost::REPLY, keys::object_encoding)
         .keys(&[range(2, 0, 1, key_flags!(RO))])
         .since("2.2.3")
         .summary("Names how a value is stored.")
         .tips(&["nondeterministic_output"])
         .arguments(&[key("key", 0)]),
-    read(GENERIC, "object|freq", 3, flags!(READONLY), object::freq)
+    read(GENERIC, "object|freq", 3, flags!(READONLY), Cost::REPLY, object::freq)
         .keys(&[range(2, 0, 1, key_flags!(RO))])
         .since("4.0.0")
         .summary("Tells how often a value is used.")
@@ -418,10 +418,10 @@ static OBJECT_SUBCOMMANDS: &[Command] = &[
             "Tracked by the node that executes the command; needs an LFU policy. Always 5 in transactions \
              and scripts.",
         ),
-    read(GENERIC, "object|help", 2, flags!(LOADING STALE), keys::object_help)
+    read(GENERIC, "object|help", 2, flags!(LOADING STALE), Cost::REPLY, keys::object_help)
         .since("6.2.0")
         .summary("Lists the subcommands."),
-    read(GENERIC, "object|idletime", 3, flags!(READONLY), object::idletime)
+    read(GENERIC, "object|idletime", 3, flags!(READONLY), Cost::REPLY, object::idletime)
         .keys(&[range(2, 0, 1, key_flags!(RO))])
         .since("2.2.3")
         .summary("Tells how long a value was not used.")
@@ -431,7 +431,7 @@ static OBJECT_SUBCOMMANDS: &[Command] = &[
             "Tracked by the node that executes the command: writes count on every node, reads only on the \
              node that executes them. Always 0 in transactions and scripts.",
         ),
-    read(GENERIC, "object|refcount", 3, flags!(READONLY), keys::object_refcount)
+    read(GENERIC, "object|refcount", 3, flags!(READONLY), Cost::REPLY, keys::object_refcount)
         .keys(&[range(2, 0, 1, key_flags!(RO))])
         .since("2.2.3")
         .summary("Counts the references to a value.")

@@ -76,18 +76,18 @@ macro_rules! ttl_commands {
     ($letter:literal, $type:ident, $list:ident, $what:literal,
         $(($set:literal $like_set:literal, $get:literal $like_get:literal, $time:ident, $how:literal, $tips:expr)),+) => {
         &[
-            $(ttl_command(write($type, concat!($letter, $set), -6, flags!(WRITE FAST), EXPIRE,
+            $(ttl_command(write($type, concat!($letter, $set), -6, flags!(WRITE FAST), EXPIRE, Cost::ARGUMENTS,
                 |ctx, reply| member_ttl::expire(ctx, reply, &member_ttl::$type, member_ttl::$time)))
                 .summary(concat!("Sets when ", $what, " expire, ", $how, "."))
                 .arguments(&[key("key", 0), $time, CONDITION, $list])
                 .note(note!($type, $like_set)),
-            ttl_command(read($type, concat!($letter, $get), -5, flags!(READONLY FAST),
+            ttl_command(read($type, concat!($letter, $get), -5, flags!(READONLY FAST), Cost::ARGUMENTS,
                 |ctx, reply| member_ttl::ttl(ctx, reply, &member_ttl::$type, member_ttl::$time)))
                 .summary(concat!("Tells when ", $what, " expire, ", $how, "."))
                 .tips($tips)
                 .arguments(&[key("key", 0), $list])
                 .note(note!($type, $like_get)),)+
-            ttl_command(write($type, concat!($letter, "persist"), -5, flags!(WRITE FAST), PERSIST,
+            ttl_command(write($type, concat!($letter, "persist"), -5, flags!(WRITE FAST), PERSIST, Cost::REMOVAL,
                 |ctx, reply| member_ttl::persist(ctx, reply, &member_ttl::$type)))
                 .summary(concat!("Keeps ", $what, " from expiring."))
                 .arguments(&[key("key", 0), $list])
@@ -102,7 +102,7 @@ pub(super) static OF_SORTED_SETS: &[Command] =
     ttl_commands!("z", SORTEDSET, MEMBERS, "members of a sorted set");
 
 pub(super) static WITH_VALUES: &[Command] = &[
-    write(HASH, "hgetdel", -5, flags!(WRITE FAST), TAKE, member_ttl::hgetdel)
+    write(HASH, "hgetdel", -5, flags!(WRITE FAST), TAKE, Cost::REMOVAL, member_ttl::hgetdel)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS DELETE))])
         .props(props!(READS_DATA))
@@ -111,7 +111,7 @@ pub(super) static WITH_VALUES: &[Command] = &[
         .summary("Takes fields out of a hash and returns their values.")
         .arguments(&[key("key", 0), FIELDS])
         .note("From Redis 8.0."),
-    write(HASH, "hgetex", -5, flags!(WRITE FAST), EXPIRE, member_ttl::hgetex)
+    write(HASH, "hgetex", -5, flags!(WRITE FAST), EXPIRE, Cost::REPLY, member_ttl::hgetex)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW ACCESS UPDATE))])
         .props(props!(READS_DATA LARGE_REPLY))
@@ -124,7 +124,7 @@ pub(super) static WITH_VALUES: &[Command] = &[
             FIELDS,
         ])
         .note("From Redis 8.0."),
-    write(HASH, "hsetex", -6, flags!(WRITE DENYOOM FAST), SET_IF, member_ttl::hsetex)
+    write(HASH, "hsetex", -6, flags!(WRITE DENYOOM FAST), SET_IF, Cost::ARGUMENTS, member_ttl::hsetex)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("8.0.0")
@@ -145,7 +145,7 @@ pub(super) static WITH_VALUES: &[Command] = &[
             .after("FIELDS"),
         ])
         .note("From Redis 8.0."),
-    write(SET, "saddex", -5, flags!(WRITE DENYOOM FAST), ADD, member_ttl::saddex)
+    write(SET, "saddex", -5, flags!(WRITE DENYOOM FAST), ADD, Cost::ARGUMENTS, member_ttl::saddex)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("8.12.0")

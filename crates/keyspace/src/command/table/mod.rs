@@ -35,7 +35,7 @@ mod transactions;
 
 use super::spec::family::*;
 use super::spec::*;
-use crate::command::FindKeys;
+use crate::command::{FindKeys, estimates};
 use crate::state::events::NotifyFlags;
 use crate::state::regions::effect::Op;
 

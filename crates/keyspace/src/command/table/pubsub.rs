@@ -18,7 +18,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Listens to the channels whose names match patterns.")
         .arguments(&[arg("pattern", "pattern").multiple()]),
     session(PUBSUB, "publish", 3, flags!(PUBSUB LOADING STALE FAST MAY_REPLICATE))
-        .or_write(Effects::VALUE, pubsub::publish)
+        .or_write(Effects::VALUE, Cost::REPLY.stores_nothing(), pubsub::publish)
         .control(Control::Publish)
         .since("2.0.0")
         .complexity("O(N + M) in the numbers of subscribers of the channel and of patterns")
@@ -43,7 +43,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Listens no more to channels by patterns.")
         .arguments(&[arg("pattern", "pattern").optional().multiple()]),
     session(PUBSUB, "spublish", 3, flags!(PUBSUB LOADING STALE FAST MAY_REPLICATE))
-        .or_write(Effects::VALUE, pubsub::spublish)
+        .or_write(Effects::VALUE, Cost::REPLY.stores_nothing(), pubsub::spublish)
         .keys(&[range(1, 0, 1, key_flags!(NOT_KEY))])
         .control(Control::Publish)
         .since("7.0.0")

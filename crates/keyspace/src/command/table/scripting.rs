@@ -30,7 +30,7 @@ macro_rules! call_arguments {
 }
 
 pub(super) static COMMANDS: &[Command] = &[
-    write(LUA, "eval", -3, MAY_WRITE, Effects::IMPLICIT, scripting::eval)
+    write(LUA, "eval", -3, MAY_WRITE, Effects::IMPLICIT, Cost::SCRIPT, scripting::eval)
         .keys(&[script_keys(key_flags!(RW ACCESS UPDATE))])
         .props(props!(STORES_MUCH))
         .nested(Nested::Script(ScriptSource::Text))
@@ -43,7 +43,7 @@ pub(super) static COMMANDS: &[Command] = &[
              the limits are the same on every node. Time is frozen while it runs, random numbers are seeded \
              from the Raft log, and memory addresses are never visible.",
         ),
-    write(LUA, "evalsha", -3, MAY_WRITE, Effects::IMPLICIT, scripting::evalsha)
+    write(LUA, "evalsha", -3, MAY_WRITE, Effects::IMPLICIT, Cost::SCRIPT, scripting::evalsha)
         .keys(&[script_keys(key_flags!(RW ACCESS UPDATE))])
         .props(props!(STORES_MUCH))
         .nested(Nested::Script(ScriptSource::Sha))
@@ -51,21 +51,21 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("That of the script")
         .summary("Runs a script that is known already.")
         .arguments(call_arguments!("sha1")),
-    write(LUA, "eval_ro", -3, ONLY_READS, Effects::IMPLICIT, scripting::eval_ro)
+    write(LUA, "eval_ro", -3, ONLY_READS, Effects::IMPLICIT, Cost::SCRIPT, scripting::eval_ro)
         .keys(&[script_keys(key_flags!(RO ACCESS))])
         .nested(Nested::Script(ScriptSource::Text))
         .since("7.0.0")
         .complexity("That of the script")
         .summary("Runs a script that may only read.")
         .arguments(call_arguments!("script")),
-    write(LUA, "evalsha_ro", -3, ONLY_READS, Effects::IMPLICIT, scripting::evalsha_ro)
+    write(LUA, "evalsha_ro", -3, ONLY_READS, Effects::IMPLICIT, Cost::SCRIPT, scripting::evalsha_ro)
         .keys(&[script_keys(key_flags!(RO ACCESS))])
         .nested(Nested::Script(ScriptSource::Sha))
         .since("7.0.0")
         .complexity("That of the script")
         .summary("Runs a script that is known already and may only read.")
         .arguments(call_arguments!("sha1")),
-    write(LUA, "fcall", -3, MAY_WRITE, Effects::IMPLICIT, functions::fcall)
+    write(LUA, "fcall", -3, MAY_WRITE, Effects::IMPLICIT, Cost::SCRIPT, functions::fcall)
         .keys(&[script_keys(key_flags!(RW ACCESS UPDATE))])
         .props(props!(STORES_MUCH))
         .nested(Nested::Script(ScriptSource::Function))
@@ -73,7 +73,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("That of the script")
         .summary("Calls a function.")
         .arguments(call_arguments!("function")),
-    write(LUA, "fcall_ro", -3, ONLY_READS, Effects::IMPLICIT, functions::fcall_ro)
+    write(LUA, "fcall_ro", -3, ONLY_READS, Effects::IMPLICIT, Cost::SCRIPT, functions::fcall_ro)
         .keys(&[script_keys(key_flags!(RO ACCESS))])
         .nested(Nested::Script(ScriptSource::Function))
         .since("7.0.0")
@@ -94,36 +94,44 @@ pub(super) static COMMANDS: &[Command] = &[
 ];
 
 static SCRIPT_SUBCOMMANDS: &[Command] = &[
-    read(LUA, "script|exists", -3, flags!(NOSCRIPT), scripting::script_exists)
+    read(LUA, "script|exists", -3, flags!(NOSCRIPT), Cost::REPLY, scripting::script_exists)
         .props(props!(FIRST_SHARD))
         .since("2.6.0")
         .complexity("O(N) in the number of scripts asked for")
         .summary("Says which scripts are known.")
         .tips(&["request_policy:all_shards", "response_policy:agg_logical_and"])
         .arguments(&[arg("sha1", "string").multiple()]),
-    write(LUA, "script|flush", -2, flags!(NOSCRIPT), FLUSH_SCRIPTS, scripting::script_flush)
+    write(LUA, "script|flush", -2, flags!(NOSCRIPT), FLUSH_SCRIPTS, Cost::REMOVAL, scripting::script_flush)
         .since("2.6.0")
         .complexity("O(N) in the number of scripts")
         .summary("Forgets all scripts.")
         .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
         .arguments(&[FLUSH_MODE])
         .note("ASYNC and SYNC behave the same."),
-    connection(LUA, "script|help", 2, flags!(LOADING STALE), scripting::script_help)
+    connection(LUA, "script|help", 2, flags!(LOADING STALE), Cost::REPLY, scripting::script_help)
         .since("5.0.0")
         .summary("Lists the subcommands."),
-    connection(LUA, "script|kill", 2, flags!(NOSCRIPT ALLOW_BUSY), scripting::kill)
+    connection(LUA, "script|kill", 2, flags!(NOSCRIPT ALLOW_BUSY), Cost::REPLY, scripting::kill)
         .since("2.6.0")
         .summary("Answers that no script runs: a script ends by itself.")
         .tips(&["request_policy:all_shards", "response_policy:one_succeeded"])
         .note("Always fails with NOTBUSY: a script stops by itself when it reaches its limits."),
-    write(LUA, "script|load", 3, flags!(NOSCRIPT STALE), Effects::SERVER_STATE, scripting::script_load)
-        .props(props!(IN_SNAPSHOT))
-        .since("2.6.0")
-        .complexity("O(N) in the length of the script")
-        .summary("Keeps a script.")
-        .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
-        .arguments(&[arg("script", "string")]),
-    read(LUA, "script|show", 3, flags!(NOSCRIPT STALE), scripting::script_show)
+    write(
+        LUA,
+        "script|load",
+        3,
+        flags!(NOSCRIPT STALE),
+        Effects::SERVER_STATE,
+        Cost::METERED,
+        scripting::script_load,
+    )
+    .props(props!(IN_SNAPSHOT))
+    .since("2.6.0")
+    .complexity("O(N) in the length of the script")
+    .summary("Keeps a script.")
+    .tips(&["request_policy:all_nodes", "response_policy:all_succeeded"])
+    .arguments(&[arg("script", "string")]),
+    read(LUA, "script|show", 3, flags!(NOSCRIPT STALE), Cost::REPLY, scripting::script_show)
         .level(7)
         .props(props!(FIRST_SHARD))
         .since("8.0.0")
@@ -132,17 +140,25 @@ static SCRIPT_SUBCOMMANDS: &[Command] = &[
 ];
 
 static FUNCTION_SUBCOMMANDS: &[Command] = &[
-    write(LUA, "function|delete", 3, flags!(WRITE NOSCRIPT), Effects::VALUE, functions::delete)
-        .props(props!(PRIMARY_REGION AUDITED))
-        .since("7.0.0")
-        .summary("Removes a library.")
-        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
-        .arguments(&[arg("library-name", "string")]),
-    read(LUA, "function|dump", 2, flags!(NOSCRIPT), functions::dump)
+    write(
+        LUA,
+        "function|delete",
+        3,
+        flags!(WRITE NOSCRIPT),
+        Effects::VALUE,
+        Cost::REMOVAL,
+        functions::delete,
+    )
+    .props(props!(PRIMARY_REGION AUDITED))
+    .since("7.0.0")
+    .summary("Removes a library.")
+    .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
+    .arguments(&[arg("library-name", "string")]),
+    read(LUA, "function|dump", 2, flags!(NOSCRIPT), Cost::REPLY, functions::dump)
         .since("7.0.0")
         .complexity("O(N) in the length of all libraries")
         .summary("Returns all libraries as bytes for FUNCTION RESTORE."),
-    write(LUA, "function|flush", -2, flags!(WRITE NOSCRIPT), Effects::VALUE, functions::flush)
+    write(LUA, "function|flush", -2, flags!(WRITE NOSCRIPT), Effects::VALUE, Cost::REMOVAL, functions::flush)
         .props(props!(PRIMARY_REGION AUDITED))
         .since("7.0.0")
         .complexity("O(N) in the number of libraries")
@@ -150,15 +166,15 @@ static FUNCTION_SUBCOMMANDS: &[Command] = &[
         .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
         .arguments(&[FLUSH_MODE])
         .note("ASYNC and SYNC behave the same."),
-    connection(LUA, "function|help", 2, flags!(LOADING STALE), functions::function_help)
+    connection(LUA, "function|help", 2, flags!(LOADING STALE), Cost::REPLY, functions::function_help)
         .since("7.0.0")
         .summary("Lists the subcommands."),
-    connection(LUA, "function|kill", 2, flags!(NOSCRIPT ALLOW_BUSY), scripting::kill)
+    connection(LUA, "function|kill", 2, flags!(NOSCRIPT ALLOW_BUSY), Cost::REPLY, scripting::kill)
         .since("7.0.0")
         .summary("Answers that no function runs: a function ends by itself.")
         .tips(&["request_policy:all_shards", "response_policy:one_succeeded"])
         .note("Always fails with NOTBUSY: a function stops by itself when it reaches its limits."),
-    read(LUA, "function|list", -2, flags!(NOSCRIPT), functions::list)
+    read(LUA, "function|list", -2, flags!(NOSCRIPT), Cost::REPLY, functions::list)
         .since("7.0.0")
         .complexity("O(N) in the number of functions")
         .summary("Lists libraries and their functions.")
@@ -168,27 +184,40 @@ static FUNCTION_SUBCOMMANDS: &[Command] = &[
             token("withcode", "WITHCODE").optional(),
         ])
         .note("Libraries are sorted by name."),
-    write(LUA, "function|load", -3, flags!(WRITE DENYOOM NOSCRIPT), Effects::VALUE, functions::load)
-        .props(props!(PRIMARY_REGION AUDITED))
-        .since("7.0.0")
-        .summary("Keeps a library of functions.")
-        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
-        .arguments(&[token("replace", "REPLACE").optional(), arg("function-code", "string")]),
-    write(LUA, "function|restore", -3, flags!(WRITE DENYOOM NOSCRIPT), Effects::VALUE, functions::restore)
-        .props(props!(PRIMARY_REGION AUDITED))
-        .since("7.0.0")
-        .complexity("O(N) in the length of the payload")
-        .summary("Brings back the libraries of FUNCTION DUMP.")
-        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
-        .arguments(&[
-            arg("serialized-value", "string"),
-            one_of(
-                "policy",
-                &[token("flush", "FLUSH"), token("append", "APPEND"), token("replace", "REPLACE")],
-            )
+    write(
+        LUA,
+        "function|load",
+        -3,
+        flags!(WRITE DENYOOM NOSCRIPT),
+        Effects::VALUE,
+        Cost::METERED,
+        functions::load,
+    )
+    .props(props!(PRIMARY_REGION AUDITED))
+    .since("7.0.0")
+    .summary("Keeps a library of functions.")
+    .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
+    .arguments(&[token("replace", "REPLACE").optional(), arg("function-code", "string")]),
+    write(
+        LUA,
+        "function|restore",
+        -3,
+        flags!(WRITE DENYOOM NOSCRIPT),
+        Effects::VALUE,
+        Cost::METERED,
+        functions::restore,
+    )
+    .props(props!(PRIMARY_REGION AUDITED))
+    .since("7.0.0")
+    .complexity("O(N) in the length of the payload")
+    .summary("Brings back the libraries of FUNCTION DUMP.")
+    .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
+    .arguments(&[
+        arg("serialized-value", "string"),
+        one_of("policy", &[token("flush", "FLUSH"), token("append", "APPEND"), token("replace", "REPLACE")])
             .optional(),
-        ]),
-    read(LUA, "function|stats", 2, flags!(NOSCRIPT ALLOW_BUSY), functions::stats)
+    ]),
+    read(LUA, "function|stats", 2, flags!(NOSCRIPT ALLOW_BUSY), Cost::REPLY, functions::stats)
         .since("7.0.0")
         .summary("Counts libraries and functions.")
         .tips(&["nondeterministic_output", "request_policy:all_shards", "response_policy:special"])

@@ -54,7 +54,7 @@ const fn list(name: &'static str, keyword: &'static str) -> Argument {
 }
 
 const fn define(name: &'static str, arity: i32, flags: Flags, run: WriteFn) -> Command {
-    write(DEFINE, name, arity, flags, CATALOG, run)
+    write(DEFINE, name, arity, flags, CATALOG, Cost::ARGUMENTS, run)
         .level(8)
         .since("8.0.0")
         .complexity("O(N) in the number of indexes and aliases")
@@ -65,7 +65,7 @@ const fn query(name: &'static str, arity: i32, flags: Flags, search: SearchComma
 }
 
 pub(super) static COMMANDS: &[Command] = &[
-    read(QUERY, "ft._list", 1, flags!(READONLY), search_indexes::list)
+    read(QUERY, "ft._list", 1, flags!(READONLY), Cost::REPLY, search_indexes::list)
         .level(8)
         .props(props!(FIRST_SHARD))
         .since("8.0.0")
@@ -128,7 +128,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("8.0.0")
         .summary("Reads or deletes a cursor of FT.AGGREGATE."),
     session(DEFINE, "ft.dropindex", -2, flags!(WRITE))
-        .or_write(CATALOG, search_indexes::drop_index)
+        .or_write(CATALOG, Cost::REPLY, search_indexes::drop_index)
         .search(SearchCommand::DropIndex)
         .level(8)
         .categories(categories!(SEARCH DANGEROUS))
@@ -176,7 +176,7 @@ const CURSOR: &[Command] = &[
     query("ft.cursor|del", 4, flags!(READONLY NOSCRIPT), SearchCommand::CursorDelete)
         .summary("Deletes a cursor.")
         .arguments(&[INDEX, arg("cursor", "integer")]),
-    read(QUERY, "ft.cursor|help", 2, flags!(LOADING STALE), search_indexes::cursor_help)
+    read(QUERY, "ft.cursor|help", 2, flags!(LOADING STALE), Cost::REPLY, search_indexes::cursor_help)
         .level(8)
         .since("8.0.0")
         .summary("Lists the subcommands."),

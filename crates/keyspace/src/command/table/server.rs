@@ -35,7 +35,7 @@ pub(super) static COMMANDS: &[Command] = &[
             "Takes a snapshot on this node, like those that it takes automatically. `LASTSAVE` shows when \
              it is done.",
         ),
-    connection(COMMAND, "command", -1, flags!(LOADING STALE), introspect::command)
+    connection(COMMAND, "command", -1, flags!(LOADING STALE), Cost::REPLY, introspect::command)
         .subcommands(COMMAND_SUBCOMMANDS)
         .since("2.8.13")
         .complexity("O(N) in the number of commands")
@@ -44,27 +44,43 @@ pub(super) static COMMANDS: &[Command] = &[
     container(SERVER, "config", flags!(), CONFIG_SUBCOMMANDS)
         .since("2.0.0")
         .summary("Container for commands about parameters."),
-    read(SERVER, "dbsize", 1, flags!(READONLY FAST), databases::dbsize)
+    read(SERVER, "dbsize", 1, flags!(READONLY FAST), Cost::REPLY, databases::dbsize)
         .categories(categories!(KEYSPACE))
         .props(props!(ALL_KEYS NOT_QUICK))
         .scans(KeyScan::Count)
         .summary("Counts the keys of the database.")
         .tips(&["request_policy:all_shards", "response_policy:agg_sum"])
         .note("Expired keys are not counted."),
-    write(SERVER, "flushall", -1, flags!(WRITE), DATABASES.change(Change::FlushAll), databases::flushall)
-        .categories(categories!(KEYSPACE DANGEROUS))
-        .props(props!(ALL_KEYS NEEDS_USER AUDITED))
-        .summary("Removes all keys of all databases.")
-        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
-        .arguments(FLUSH_OPTIONS)
-        .note(FLUSH),
-    write(SERVER, "flushdb", -1, flags!(WRITE), DATABASES.change(Change::FlushDb), databases::flushdb)
-        .categories(categories!(KEYSPACE DANGEROUS))
-        .props(props!(ALL_KEYS NEEDS_USER AUDITED))
-        .summary("Removes all keys of the database.")
-        .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
-        .arguments(FLUSH_OPTIONS)
-        .note(FLUSH),
+    write(
+        SERVER,
+        "flushall",
+        -1,
+        flags!(WRITE),
+        DATABASES.change(Change::FlushAll),
+        Cost::REPLY.stores_nothing(),
+        databases::flushall,
+    )
+    .categories(categories!(KEYSPACE DANGEROUS))
+    .props(props!(ALL_KEYS NEEDS_USER AUDITED))
+    .summary("Removes all keys of all databases.")
+    .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
+    .arguments(FLUSH_OPTIONS)
+    .note(FLUSH),
+    write(
+        SERVER,
+        "flushdb",
+        -1,
+        flags!(WRITE),
+        DATABASES.change(Change::FlushDb),
+        Cost::REPLY.stores_nothing(),
+        databases::flushdb,
+    )
+    .categories(categories!(KEYSPACE DANGEROUS))
+    .props(props!(ALL_KEYS NEEDS_USER AUDITED))
+    .summary("Removes all keys of the database.")
+    .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
+    .arguments(FLUSH_OPTIONS)
+    .note(FLUSH),
     session(SERVER, "info", -1, flags!(LOADING STALE))
         .categories(categories!(DANGEROUS))
         .props(props!(ALL_KEYS WHILE_LOADING IGNORES_PAUSE NO_DATA))
@@ -109,13 +125,21 @@ pub(super) static COMMANDS: &[Command] = &[
             "Transfers leadership first. SAVE, NOSAVE, NOW and FORCE are ignored, and there is never a \
              shutdown to ABORT. Not allowed in MULTI.",
         ),
-    write(SERVER, "swapdb", 3, flags!(WRITE FAST), DATABASES.change(Change::SwapDb), databases::swapdb)
-        .categories(categories!(KEYSPACE DANGEROUS))
-        .props(props!(ALL_KEYS AUDITED))
-        .since("4.0.0")
-        .summary("Exchanges two databases.")
-        .arguments(&[arg("index1", "integer"), arg("index2", "integer")]),
-    connection(SERVER, "time", 1, flags!(LOADING STALE FAST), connection::time)
+    write(
+        SERVER,
+        "swapdb",
+        3,
+        flags!(WRITE FAST),
+        DATABASES.change(Change::SwapDb),
+        Cost::REMOVAL,
+        databases::swapdb,
+    )
+    .categories(categories!(KEYSPACE DANGEROUS))
+    .props(props!(ALL_KEYS AUDITED))
+    .since("4.0.0")
+    .summary("Exchanges two databases.")
+    .arguments(&[arg("index1", "integer"), arg("index2", "integer")]),
+    connection(SERVER, "time", 1, flags!(LOADING STALE FAST), Cost::ARGUMENTS, connection::time)
         .props(props!(OWN_KEYS_ONLY ON_WITNESS NO_DATA))
         .since("2.6.0")
         .summary("Tells the server's time.")
@@ -126,41 +150,49 @@ pub(super) static COMMANDS: &[Command] = &[
 ];
 
 static COMMAND_SUBCOMMANDS: &[Command] = &[
-    connection(COMMAND, "command|count", 2, flags!(LOADING STALE), introspect::command_count)
+    connection(COMMAND, "command|count", 2, flags!(LOADING STALE), Cost::REPLY, introspect::command_count)
         .since("2.8.13")
         .summary("Counts the commands."),
-    connection(COMMAND, "command|docs", -2, flags!(LOADING STALE), introspect::command_docs)
+    connection(COMMAND, "command|docs", -2, flags!(LOADING STALE), Cost::REPLY, introspect::command_docs)
         .since("7.0.0")
         .complexity("O(N) in the number of commands asked for")
         .summary("Documents commands.")
         .tips(&["nondeterministic_output_order"])
         .arguments(&[arg("command-name", "string").optional().multiple()]),
-    connection(COMMAND, "command|getkeys", -3, flags!(LOADING STALE), introspect::command_getkeys)
-        .nested(Nested::Inspected(2))
-        .since("2.8.13")
-        .complexity("O(N) in the number of arguments")
-        .summary("Names the keys of a command line."),
+    connection(
+        COMMAND,
+        "command|getkeys",
+        -3,
+        flags!(LOADING STALE),
+        Cost::REPLY,
+        introspect::command_getkeys,
+    )
+    .nested(Nested::Inspected(2))
+    .since("2.8.13")
+    .complexity("O(N) in the number of arguments")
+    .summary("Names the keys of a command line."),
     connection(
         COMMAND,
         "command|getkeysandflags",
         -3,
         flags!(LOADING STALE),
+        Cost::REPLY,
         introspect::command_getkeysandflags,
     )
     .nested(Nested::Inspected(2))
     .since("7.0.0")
     .complexity("O(N) in the number of arguments")
     .summary("Names the keys of a command line and what becomes of them."),
-    connection(COMMAND, "command|help", 2, flags!(LOADING STALE), introspect::command_help)
+    connection(COMMAND, "command|help", 2, flags!(LOADING STALE), Cost::REPLY, introspect::command_help)
         .since("5.0.0")
         .summary("Lists the subcommands."),
-    connection(COMMAND, "command|info", -2, flags!(LOADING STALE), introspect::command_info)
+    connection(COMMAND, "command|info", -2, flags!(LOADING STALE), Cost::REPLY, introspect::command_info)
         .since("2.8.13")
         .complexity("O(N) in the number of commands asked for")
         .summary("Describes commands.")
         .tips(&["nondeterministic_output_order"])
         .arguments(&[arg("command-name", "string").optional().multiple()]),
-    connection(COMMAND, "command|list", -2, flags!(LOADING STALE), introspect::command_list)
+    connection(COMMAND, "command|list", -2, flags!(LOADING STALE), Cost::REPLY, introspect::command_list)
         .since("7.0.0")
         .complexity("O(N) in the number of commands")
         .summary("Lists the names of commands.")

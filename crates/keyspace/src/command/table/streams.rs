@@ -41,53 +41,76 @@ const STREAM_KEYS: Argument =
 const GROUP_ID: Argument = one_of("id-selector", &[arg("id", "string"), token("new-id", "$")]);
 
 pub(super) static COMMANDS: &[Command] = &[
-    write(STREAM, "xack", -4, flags!(WRITE FAST), EDIT.change(Change::UpdatePending), groups::xack)
-        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
-        .props(props!(SHARES_LOCKS NEEDS_HOME))
-        .since("5.0.0")
-        .complexity("O(1) for each id")
-        .summary("Takes entries from those that a group has not acknowledged.")
-        .arguments(&[key("key", 0), arg("group", "string"), arg("id", "string").multiple()]),
-    write(STREAM, "xackdel", -6, flags!(WRITE FAST), EDIT.change(Change::DeletePending), delete::xackdel)
-        .level(6)
-        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE DELETE))])
-        .props(props!(NEEDS_HOME))
-        .old_key_flags(key_flags!(RW DELETE))
-        .since("8.2.0")
-        .complexity("O(1) for each id")
-        .summary("Acknowledges entries and deletes them, or those that no group needs.")
-        .arguments(&[
-            key("key", 0),
-            arg("group", "string"),
-            REFERENCES,
-            block("ids", &[arg("numids", "integer").after("IDS"), arg("id", "string").multiple()]),
-        ])
-        .note("From Redis 8.2."),
-    write(STREAM, "xadd", -5, flags!(WRITE DENYOOM FAST), EDIT.change(Change::AddEntry), streams::xadd)
-        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
-        .props(props!(ADDITIVE SHARES_LOCKS))
-        .since("5.0.0")
-        .complexity("O(1) to add, and O(N) in the number of entries trimmed")
-        .summary("Adds an entry to a stream.")
-        .tips(&["nondeterministic_output"])
-        .arguments(&[
-            key("key", 0),
-            token("nomkstream", "NOMKSTREAM").optional(),
-            REFERENCES,
-            one_of(
-                "idempotency",
-                &[
-                    arg("producer-id", "string").after("IDMPAUTO"),
-                    block("idmp", &[arg("producer-id", "string"), arg("idempotent-id", "string")])
-                        .after("IDMP"),
-                ],
-            )
-            .optional(),
-            TRIM.optional(),
-            one_of("id-selector", &[token("auto-id", "*"), arg("id", "string")]),
-            block("data", &[arg("field", "string"), arg("value", "string")]).multiple(),
-        ]),
-    write(STREAM, "xautoclaim", -6, flags!(WRITE FAST), EDIT, claim::xautoclaim)
+    write(
+        STREAM,
+        "xack",
+        -4,
+        flags!(WRITE FAST),
+        EDIT.change(Change::UpdatePending),
+        Cost::REMOVAL,
+        groups::xack,
+    )
+    .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+    .props(props!(SHARES_LOCKS NEEDS_HOME))
+    .since("5.0.0")
+    .complexity("O(1) for each id")
+    .summary("Takes entries from those that a group has not acknowledged.")
+    .arguments(&[key("key", 0), arg("group", "string"), arg("id", "string").multiple()]),
+    write(
+        STREAM,
+        "xackdel",
+        -6,
+        flags!(WRITE FAST),
+        EDIT.change(Change::DeletePending),
+        Cost::REPLY.stores_nothing(),
+        delete::xackdel,
+    )
+    .level(6)
+    .keys(&[range(1, 0, 1, key_flags!(RW UPDATE DELETE))])
+    .props(props!(NEEDS_HOME))
+    .old_key_flags(key_flags!(RW DELETE))
+    .since("8.2.0")
+    .complexity("O(1) for each id")
+    .summary("Acknowledges entries and deletes them, or those that no group needs.")
+    .arguments(&[
+        key("key", 0),
+        arg("group", "string"),
+        REFERENCES,
+        block("ids", &[arg("numids", "integer").after("IDS"), arg("id", "string").multiple()]),
+    ])
+    .note("From Redis 8.2."),
+    write(
+        STREAM,
+        "xadd",
+        -5,
+        flags!(WRITE DENYOOM FAST),
+        EDIT.change(Change::AddEntry),
+        Cost::ARGUMENTS.per_argument(16, 96),
+        streams::xadd,
+    )
+    .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+    .props(props!(ADDITIVE SHARES_LOCKS))
+    .since("5.0.0")
+    .complexity("O(1) to add, and O(N) in the number of entries trimmed")
+    .summary("Adds an entry to a stream.")
+    .tips(&["nondeterministic_output"])
+    .arguments(&[
+        key("key", 0),
+        token("nomkstream", "NOMKSTREAM").optional(),
+        REFERENCES,
+        one_of(
+            "idempotency",
+            &[
+                arg("producer-id", "string").after("IDMPAUTO"),
+                block("idmp", &[arg("producer-id", "string"), arg("idempotent-id", "string")]).after("IDMP"),
+            ],
+        )
+        .optional(),
+        TRIM.optional(),
+        one_of("id-selector", &[token("auto-id", "*"), arg("id", "string")]),
+        block("data", &[arg("field", "string"), arg("value", "string")]).multiple(),
+    ]),
+    write(STREAM, "xautoclaim", -6, flags!(WRITE FAST), EDIT, Cost::REPLY, claim::xautoclaim)
         .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
         .props(props!(NEEDS_HOME LARGE_REPLY))
         .since("6.2.0")
@@ -103,7 +126,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("count", "integer").after("COUNT").optional(),
             token("justid", "JUSTID").optional(),
         ]),
-    write(STREAM, "xcfgset", -4, flags!(WRITE DENYOOM FAST), CONFIGURE, config::xcfgset)
+    write(STREAM, "xcfgset", -4, flags!(WRITE DENYOOM FAST), CONFIGURE, Cost::ARGUMENTS, config::xcfgset)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(EVERY_SHARD NEEDS_HOME NEEDS_USER))
@@ -126,47 +149,69 @@ pub(super) static COMMANDS: &[Command] = &[
             "From Redis 8.6. MAXLEN, MAXAGE and CAPTURE are Quorate extensions: see [change data \
              capture](../guides/change-data-capture.md).",
         ),
-    write(STREAM, "xclaim", -6, flags!(WRITE FAST), EDIT.change(Change::UpdatePending), claim::xclaim)
-        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
-        .props(props!(NEEDS_HOME LARGE_REPLY))
-        .since("5.0.0")
-        .complexity("O(log(N)) in the number of entries not acknowledged, for each id")
-        .summary("Gives a consumer entries that were delivered to another.")
-        .tips(&["nondeterministic_output"])
-        .arguments(&[
-            key("key", 0),
-            arg("group", "string"),
-            arg("consumer", "string"),
-            arg("min-idle-time", "string"),
-            arg("id", "string").multiple(),
-            arg("ms", "integer").after("IDLE").optional(),
-            arg("unix-time-milliseconds", "unix-time").after("TIME").optional(),
-            arg("count", "integer").after("RETRYCOUNT").optional(),
-            token("force", "FORCE").optional(),
-            token("justid", "JUSTID").optional(),
-            arg("lastid", "string").after("LASTID").optional(),
-        ]),
-    write(STREAM, "xdel", -3, flags!(WRITE FAST), EDIT.change(Change::DeleteEntries), streams::xdel)
-        .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
-        .props(props!(SHARES_LOCKS))
-        .since("5.0.0")
-        .complexity("O(1) for each id")
-        .summary("Removes entries from a stream.")
-        .arguments(&[key("key", 0), arg("id", "string").multiple()]),
-    write(STREAM, "xdelex", -5, flags!(WRITE FAST), EDIT.change(Change::DeletePending), delete::xdelex)
-        .level(6)
-        .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
-        .since("8.2.0")
-        .complexity("O(1) for each id")
-        .summary(
-            "Deletes entries with what groups keep of them, without it, or only those that no group needs.",
-        )
-        .arguments(&[
-            key("key", 0),
-            REFERENCES,
-            block("ids", &[arg("numids", "integer").after("IDS"), arg("id", "string").multiple()]),
-        ])
-        .note("From Redis 8.2."),
+    write(
+        STREAM,
+        "xclaim",
+        -6,
+        flags!(WRITE FAST),
+        EDIT.change(Change::UpdatePending),
+        Cost::METERED,
+        claim::xclaim,
+    )
+    .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+    .props(props!(NEEDS_HOME LARGE_REPLY))
+    .since("5.0.0")
+    .complexity("O(log(N)) in the number of entries not acknowledged, for each id")
+    .summary("Gives a consumer entries that were delivered to another.")
+    .tips(&["nondeterministic_output"])
+    .arguments(&[
+        key("key", 0),
+        arg("group", "string"),
+        arg("consumer", "string"),
+        arg("min-idle-time", "string"),
+        arg("id", "string").multiple(),
+        arg("ms", "integer").after("IDLE").optional(),
+        arg("unix-time-milliseconds", "unix-time").after("TIME").optional(),
+        arg("count", "integer").after("RETRYCOUNT").optional(),
+        token("force", "FORCE").optional(),
+        token("justid", "JUSTID").optional(),
+        arg("lastid", "string").after("LASTID").optional(),
+    ]),
+    write(
+        STREAM,
+        "xdel",
+        -3,
+        flags!(WRITE FAST),
+        EDIT.change(Change::DeleteEntries),
+        Cost::REMOVAL.per_argument(64, 0),
+        streams::xdel,
+    )
+    .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
+    .props(props!(SHARES_LOCKS))
+    .since("5.0.0")
+    .complexity("O(1) for each id")
+    .summary("Removes entries from a stream.")
+    .arguments(&[key("key", 0), arg("id", "string").multiple()]),
+    write(
+        STREAM,
+        "xdelex",
+        -5,
+        flags!(WRITE FAST),
+        EDIT.change(Change::DeletePending),
+        Cost::REPLY.stores_nothing(),
+        delete::xdelex,
+    )
+    .level(6)
+    .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
+    .since("8.2.0")
+    .complexity("O(1) for each id")
+    .summary("Deletes entries with what groups keep of them, without it, or only those that no group needs.")
+    .arguments(&[
+        key("key", 0),
+        REFERENCES,
+        block("ids", &[arg("numids", "integer").after("IDS"), arg("id", "string").multiple()]),
+    ])
+    .note("From Redis 8.2."),
     container(STREAM, "xgroup", flags!(), XGROUP_SUBCOMMANDS)
         .categories(categories!())
         .since("5.0.0")
@@ -177,29 +222,37 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("5.0.0")
         .complexity("Depends on subcommand.")
         .summary("Container for what is known of streams."),
-    read(STREAM, "xlen", 2, flags!(READONLY FAST), streams::xlen)
+    read(STREAM, "xlen", 2, flags!(READONLY FAST), Cost::ARGUMENTS, streams::xlen)
         .keys(&[range(1, 0, 1, key_flags!(RO))])
         .props(props!(SHARES_LOCKS))
         .since("5.0.0")
         .summary("Tells how many entries a stream has.")
         .arguments(&[key("key", 0)]),
-    write(STREAM, "xnack", -7, flags!(WRITE FAST), EDIT.change(Change::UpdatePending), claim::xnack)
-        .level(6)
-        .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
-        .props(props!(NEEDS_HOME))
-        .since("8.8.0")
-        .complexity("O(log(N)) in the number of entries not acknowledged, for each id")
-        .summary("Gives entries back to their group, so that others can claim them at once.")
-        .arguments(&[
-            key("key", 0),
-            arg("group", "string"),
-            one_of("mode", &[token("silent", "SILENT"), token("fail", "FAIL"), token("fatal", "FATAL")]),
-            block("ids", &[arg("numids", "integer").after("IDS"), arg("id", "string").multiple()]),
-            arg("count", "integer").after("RETRYCOUNT").optional(),
-            token("force", "FORCE").optional(),
-        ])
-        .note("From Redis 8.8."),
-    read(STREAM, "xpending", -3, flags!(READONLY), groups::xpending)
+    write(
+        STREAM,
+        "xnack",
+        -7,
+        flags!(WRITE FAST),
+        EDIT.change(Change::UpdatePending),
+        Cost::ARGUMENTS,
+        claim::xnack,
+    )
+    .level(6)
+    .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
+    .props(props!(NEEDS_HOME))
+    .since("8.8.0")
+    .complexity("O(log(N)) in the number of entries not acknowledged, for each id")
+    .summary("Gives entries back to their group, so that others can claim them at once.")
+    .arguments(&[
+        key("key", 0),
+        arg("group", "string"),
+        one_of("mode", &[token("silent", "SILENT"), token("fail", "FAIL"), token("fatal", "FATAL")]),
+        block("ids", &[arg("numids", "integer").after("IDS"), arg("id", "string").multiple()]),
+        arg("count", "integer").after("RETRYCOUNT").optional(),
+        token("force", "FORCE").optional(),
+    ])
+    .note("From Redis 8.8."),
+    read(STREAM, "xpending", -3, flags!(READONLY), Cost::REPLY, groups::xpending)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("5.0.0")
         .complexity("O(N) in the number of entries returned, or looked at with IDLE")
@@ -220,7 +273,7 @@ pub(super) static COMMANDS: &[Command] = &[
             )
             .optional(),
         ]),
-    read(STREAM, "xrange", -4, flags!(READONLY), streams::xrange)
+    read(STREAM, "xrange", -4, flags!(READONLY), Cost::REPLY, streams::xrange)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .props(props!(SHARES_LOCKS))
         .since("5.0.0")
@@ -232,7 +285,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("end", "string"),
             arg("count", "integer").after("COUNT").optional(),
         ]),
-    read(STREAM, "xread", -4, flags!(READONLY BLOCKING MOVABLEKEYS), read::xread)
+    read(STREAM, "xread", -4, flags!(READONLY BLOCKING MOVABLEKEYS), Cost::REPLY, read::xread)
         .or_block(EDIT, blocking::streams::xread)
         .blocks(blocking::streams::has_block_option)
         .keys(&[read_keys(1)])
@@ -253,6 +306,7 @@ pub(super) static COMMANDS: &[Command] = &[
         -7,
         flags!(WRITE BLOCKING MOVABLEKEYS),
         DELIVER,
+        Cost::estimated(estimates::group_read),
         blocking::streams::xreadgroup,
     )
     .blocks(blocking::streams::has_block_option)
@@ -271,7 +325,7 @@ pub(super) static COMMANDS: &[Command] = &[
         token("noack", "NOACK").optional(),
         STREAM_KEYS,
     ]),
-    read(STREAM, "xrevrange", -4, flags!(READONLY), streams::xrevrange)
+    read(STREAM, "xrevrange", -4, flags!(READONLY), Cost::REPLY, streams::xrevrange)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .props(props!(SHARES_LOCKS))
         .since("5.0.0")
@@ -283,7 +337,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("start", "string"),
             arg("count", "integer").after("COUNT").optional(),
         ]),
-    write(STREAM, "xsetid", -3, flags!(WRITE DENYOOM FAST), EDIT, streams::xsetid)
+    write(STREAM, "xsetid", -3, flags!(WRITE DENYOOM FAST), EDIT, Cost::ARGUMENTS, streams::xsetid)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("5.0.0")
         .summary("Sets the last id of a stream, for replication.")
@@ -293,7 +347,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("entries-added", "integer").after("ENTRIESADDED").optional(),
             arg("max-deleted-id", "string").after("MAXDELETEDID").optional(),
         ]),
-    read(STREAM, "xsub", -3, flags!(READONLY BLOCKING), subscribe::xsub)
+    read(STREAM, "xsub", -3, flags!(READONLY BLOCKING), Cost::REPLY, subscribe::xsub)
         .or_block(EDIT, subscribe::xsub_or_block)
         .level(6)
         .blocks(subscribe::has_block_option)
@@ -315,61 +369,93 @@ pub(super) static COMMANDS: &[Command] = &[
             block("filter", &[arg("field", "string"), arg("pattern", "pattern")]).after("MATCH").optional(),
         ])
         .note(OWN_SUBSCRIBERS),
-    write(STREAM, "xtrim", -4, flags!(WRITE), EDIT.change(Change::TrimEntries), streams::xtrim)
-        .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
-        .props(props!(SHARES_LOCKS))
-        .since("5.0.0")
-        .complexity("O(N) in the number of entries trimmed")
-        .summary("Removes entries from the beginning of a stream.")
-        .tips(&["nondeterministic_output"])
-        .arguments(&[key("key", 0), TRIM, REFERENCES]),
+    write(
+        STREAM,
+        "xtrim",
+        -4,
+        flags!(WRITE),
+        EDIT.change(Change::TrimEntries),
+        Cost::REPLY.stores_nothing(),
+        streams::xtrim,
+    )
+    .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
+    .props(props!(SHARES_LOCKS))
+    .since("5.0.0")
+    .complexity("O(N) in the number of entries trimmed")
+    .summary("Removes entries from the beginning of a stream.")
+    .tips(&["nondeterministic_output"])
+    .arguments(&[key("key", 0), TRIM, REFERENCES]),
 ];
 
 static XGROUP_SUBCOMMANDS: &[Command] = &[
-    write(STREAM, "xgroup|ack", 6, flags!(WRITE FAST), EDIT.change(Change::AdvanceGroup), subscribe::ack)
-        .level(6)
-        .keys(&[range(2, 0, 1, key_flags!(RW UPDATE))])
-        .props(props!(NEEDS_HOME))
-        .since("9.0.0")
-        .summary("Notes how far a subscriber is, if it is still where it has read from.")
-        .arguments(&[key("key", 0), arg("group", "string"), arg("from", "string"), arg("to", "string")])
-        .note(OWN_SUBSCRIBERS),
-    write(STREAM, "xgroup|create", -5, flags!(WRITE DENYOOM), EDIT, groups::create)
-        .keys(&[range(2, 0, 1, key_flags!(RW INSERT))])
-        .props(props!(NEEDS_HOME))
-        .since("5.0.0")
-        .summary("Makes a group of consumers.")
-        .arguments(&[
-            key("key", 0),
-            arg("group", "string"),
-            GROUP_ID,
-            token("mkstream", "MKSTREAM").optional(),
-            arg("entries-read", "integer").after("ENTRIESREAD").optional(),
-        ]),
-    write(STREAM, "xgroup|createconsumer", 5, flags!(WRITE DENYOOM), EDIT, groups::create_consumer)
-        .keys(&[range(2, 0, 1, key_flags!(RW INSERT))])
-        .props(props!(NEEDS_HOME))
-        .since("6.2.0")
-        .summary("Makes a consumer in a group.")
-        .arguments(&[key("key", 0), arg("group", "string"), arg("consumer", "string")]),
-    write(STREAM, "xgroup|delconsumer", 5, flags!(WRITE), EDIT, groups::delete_consumer)
+    write(
+        STREAM,
+        "xgroup|ack",
+        6,
+        flags!(WRITE FAST),
+        EDIT.change(Change::AdvanceGroup),
+        Cost::REMOVAL,
+        subscribe::ack,
+    )
+    .level(6)
+    .keys(&[range(2, 0, 1, key_flags!(RW UPDATE))])
+    .props(props!(NEEDS_HOME))
+    .since("9.0.0")
+    .summary("Notes how far a subscriber is, if it is still where it has read from.")
+    .arguments(&[key("key", 0), arg("group", "string"), arg("from", "string"), arg("to", "string")])
+    .note(OWN_SUBSCRIBERS),
+    write(
+        STREAM,
+        "xgroup|create",
+        -5,
+        flags!(WRITE DENYOOM),
+        EDIT,
+        Cost::ARGUMENTS.per_argument(16, 128),
+        groups::create,
+    )
+    .keys(&[range(2, 0, 1, key_flags!(RW INSERT))])
+    .props(props!(NEEDS_HOME))
+    .since("5.0.0")
+    .summary("Makes a group of consumers.")
+    .arguments(&[
+        key("key", 0),
+        arg("group", "string"),
+        GROUP_ID,
+        token("mkstream", "MKSTREAM").optional(),
+        arg("entries-read", "integer").after("ENTRIESREAD").optional(),
+    ]),
+    write(
+        STREAM,
+        "xgroup|createconsumer",
+        5,
+        flags!(WRITE DENYOOM),
+        EDIT,
+        Cost::ARGUMENTS.per_argument(16, 128),
+        groups::create_consumer,
+    )
+    .keys(&[range(2, 0, 1, key_flags!(RW INSERT))])
+    .props(props!(NEEDS_HOME))
+    .since("6.2.0")
+    .summary("Makes a consumer in a group.")
+    .arguments(&[key("key", 0), arg("group", "string"), arg("consumer", "string")]),
+    write(STREAM, "xgroup|delconsumer", 5, flags!(WRITE), EDIT, Cost::REMOVAL, groups::delete_consumer)
         .keys(&[range(2, 0, 1, key_flags!(RW DELETE))])
         .props(props!(NEEDS_HOME))
         .since("5.0.0")
         .complexity("O(N) in the number of entries it has not acknowledged")
         .summary("Removes a consumer from a group.")
         .arguments(&[key("key", 0), arg("group", "string"), arg("consumer", "string")]),
-    write(STREAM, "xgroup|destroy", 4, flags!(WRITE), EDIT, groups::destroy)
+    write(STREAM, "xgroup|destroy", 4, flags!(WRITE), EDIT, Cost::REMOVAL, groups::destroy)
         .keys(&[range(2, 0, 1, key_flags!(RW DELETE))])
         .props(props!(NEEDS_HOME))
         .since("5.0.0")
         .complexity("O(N) in the number of entries not acknowledged")
         .summary("Removes a group of consumers.")
         .arguments(&[key("key", 0), arg("group", "string")]),
-    read(STREAM, "xgroup|help", 2, flags!(LOADING STALE), groups::help)
+    read(STREAM, "xgroup|help", 2, flags!(LOADING STALE), Cost::REPLY, groups::help)
         .since("5.0.0")
         .summary("Lists the subcommands."),
-    write(STREAM, "xgroup|setid", -5, flags!(WRITE), EDIT, groups::set_id)
+    write(STREAM, "xgroup|setid", -5, flags!(WRITE), EDIT, Cost::ARGUMENTS, groups::set_id)
         .keys(&[range(2, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(NEEDS_HOME))
         .since("5.0.0")
@@ -383,13 +469,13 @@ static XGROUP_SUBCOMMANDS: &[Command] = &[
 ];
 
 static XINFO_SUBCOMMANDS: &[Command] = &[
-    read(STREAM, "xinfo|consumers", 4, flags!(READONLY), info::consumers)
+    read(STREAM, "xinfo|consumers", 4, flags!(READONLY), Cost::REPLY, info::consumers)
         .keys(&[range(2, 0, 1, key_flags!(RO ACCESS))])
         .since("5.0.0")
         .summary("Tells about the consumers of a group.")
         .tips(&["nondeterministic_output"])
         .arguments(&[key("key", 0), arg("group", "string")]),
-    read(STREAM, "xinfo|groups", 3, flags!(READONLY), info::groups)
+    read(STREAM, "xinfo|groups", 3, flags!(READONLY), Cost::REPLY, info::groups)
         .keys(&[range(2, 0, 1, key_flags!(RO ACCESS))])
         .since("5.0.0")
         .summary("Tells about the groups of a stream.")
@@ -398,10 +484,10 @@ static XINFO_SUBCOMMANDS: &[Command] = &[
             "The lag of a group is always exact. Redis estimates it, and cannot determine it after entries \
              were deleted.",
         ),
-    read(STREAM, "xinfo|help", 2, flags!(LOADING STALE), info::help)
+    read(STREAM, "xinfo|help", 2, flags!(LOADING STALE), Cost::REPLY, info::help)
         .since("5.0.0")
         .summary("Lists the subcommands."),
-    read(STREAM, "xinfo|stream", -3, flags!(READONLY), info::stream)
+    read(STREAM, "xinfo|stream", -3, flags!(READONLY), Cost::REPLY, info::stream)
         .keys(&[range(2, 0, 1, key_flags!(RO ACCESS))])
         .since("5.0.0")
         .summary("Tells about a stream.")

@@ -13,6 +13,7 @@ pub(super) static COMMANDS: &[Command] = &[
         -1,
         flags!(WRITE NOSCRIPT BLOCKING MOVABLEKEYS),
         Effects::IMPLICIT,
+        Cost::REMOVAL,
         idempotent_retries::once,
     )
     .level(6)
@@ -39,6 +40,7 @@ pub(super) static COMMANDS: &[Command] = &[
         5,
         flags!(WRITE DENYOOM),
         Effects::VALUE,
+        Cost::ARGUMENTS,
         idempotent_retries::restore_request,
     )
     .level(8)
@@ -53,7 +55,7 @@ pub(super) static COMMANDS: &[Command] = &[
         arg("hash", "string"),
     ])
     .note("Quorate extension: see [lost writes](../operations/lost-writes.md)."),
-    connection(TRANSACTIONS, "atomic", 1, flags!(NOSCRIPT FAST), atomic)
+    connection(TRANSACTIONS, "atomic", 1, flags!(NOSCRIPT FAST), Cost::ARGUMENTS, atomic)
         .level(8)
         .categories(categories!(TRANSACTION QUEUE))
         .props(props!(ROLLS_BACK NO_DATA))

@@ -9,6 +9,7 @@ use quorate_data::number::{I64_TEXT_BYTES_MAX, parse_i64};
 use quorate_data::types::string::Str;
 
 use self::range::{BitRange, Unit};
+use crate::command::estimates::BYTES_PER_STEP;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::state::events::NotifyFlags;
@@ -100,6 +101,7 @@ pub(crate) fn bitcount(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let mut scratch = [0; _];
     let bytes = bytes_of(ctx.get_string(ctx.arg(1))?, &mut scratch);
     let bits = if range.is_backwards() { None } else { range.resolve(bytes.len()) };
+    reply.set_scanned(bits.as_ref().map_or(0, |bits| bits.len() as u64 / 8 / BYTES_PER_STEP));
     reply.count(bits.map_or(0, |bits| range::count_ones(bytes, bits)));
     Ok(())
 }
@@ -134,7 +136,9 @@ pub(crate) fn bitpos(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let bytes = string.bytes(&mut scratch);
     let found = range.resolve(bytes.len()).and_then(|bits| {
         let behind = (!bit && range.end.is_none()).then_some(bits.end);
-        range::find(bytes, bits, bit).or(behind)
+        let found = range::find(bytes, bits.clone(), bit);
+        reply.set_scanned((found.unwrap_or(bits.end) - bits.start) as u64 / 8 / BYTES_PER_STEP);
+        found.or(behind)
     });
     reply.int(found.map_or(-1, |position| position as i64));
     Ok(())

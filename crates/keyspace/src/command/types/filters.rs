@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use quorate_data::error::CommandError;
 use quorate_data::types::bloom;
 use quorate_data::types::filter::{Budget, ChunkError, Filter, Header};
+use quorate_data::value::Value;
 
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
@@ -25,7 +26,10 @@ pub(super) const UNKNOWN_ARGUMENT: CommandError = CommandError::fixed("Unknown a
 
 /// The budget of a write. Apply cannot know the free memory, but a filter that exceeds `maxmemory` by itself can never fit.
 pub(super) fn budget(ctx: &WriteCtx<'_>) -> Budget {
-    match (Budget::new(ctx.args.len()), ctx.keyspace.settings.maxmemory) {
+    // The filter is charged after it has grown, so one command may add only half of the limit.
+    let bytes = filter_bytes(ctx).saturating_add(ctx.limits().bytes / 2);
+    let budget = Budget::new(ctx.args.len()).within_request(usize::try_from(bytes).unwrap_or(usize::MAX));
+    match (budget, ctx.keyspace.settings.maxmemory) {
         (budget, 0) => budget,
         (budget, maxmemory) => budget.with_memory(maxmemory.max(SMALL_BYTES_MAX)),
     }
@@ -49,6 +53,7 @@ pub(super) fn create<H: Header>(
 
 fn store<H: Header>(ctx: &mut WriteCtx<'_>, event: &'static str, filter: Filter<H>) {
     let key = ctx.arg(1);
+    ctx.keyspace.charge_bytes(filter.byte_len() as u64, 0);
     ctx.set(key, H::wrap(filter), Expiry::Clear);
     ctx.notify(NotifyFlags::MODULE, event, key);
 }
@@ -60,7 +65,12 @@ pub(super) fn change<H: Header>(
     change: impl FnOnce(&mut Filter<H>),
 ) {
     let key = ctx.arg(1);
-    change(ctx.modify(key).and_then(|value| H::filter_mut(value).ok()).expect("the key holds a filter"));
+    let filter = ctx.modify(key).and_then(|value| H::filter_mut(value).ok()).expect("the key holds a filter");
+    let old_bytes = filter.byte_len();
+    change(filter);
+
+    let added = filter.byte_len().saturating_sub(old_bytes);
+    ctx.keyspace.charge_bytes(added as u64, 0);
     ctx.notify(NotifyFlags::MODULE, event, key);
 }
 
@@ -160,4 +170,10 @@ pub(super) fn load_chunk<H: Header>(
     let start = filter.locate_chunk(cursor.max(0) as usize, bytes.len()).map_err(describe)?;
     change::<H>(ctx, event, |filter| filter.load_chunk(start, bytes));
     Ok(())
+}
+
+/// The size of the filter of the first key.
+fn filter_bytes(ctx: &WriteCtx<'_>) -> u64 {
+    let filter = ctx.peek(ctx.arg(1)).filter(|value| matches!(value, Value::Bloom(_) | Value::Cuckoo(_)));
+    filter.map_or(0, |filter| filter.size().bytes)
 }

@@ -289,10 +289,10 @@ pub(crate) fn hscan(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (options, has_values) = ScanOptions::of_pairs(&ctx.args[3..], b"novalues", ctx.keyspace.level())?;
     let wanted = |(field, _): &(&[u8], &[u8])| options.matches(field);
     let page = match hash.as_hashed() {
-        None => options.single_page(hash.iter(), wanted)?,
+        None => options.single_page(hash.iter(), wanted, reply)?,
         Some(hashed) => {
             let from = |at| hashed.iter_from_hash(at).map(|(at, entry)| (at, (entry.key(), entry.value())));
-            options.page(cursor, from, wanted)?
+            options.page(cursor, from, wanted, reply)?
         }
     };
     page.reply(reply, 1 + usize::from(has_values), |reply, (field, value)| {

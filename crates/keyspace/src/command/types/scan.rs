@@ -12,6 +12,7 @@ use quorate_data::{
     number::parse_i64,
 };
 
+use crate::command::estimates::{LOOKUP_STEPS, glob_steps};
 use crate::{command::reply::Reply, state::keyspace::Keyspace};
 
 /// The default number of elements that one call examines.
@@ -67,6 +68,8 @@ pub(crate) struct ScanOptions<'a> {
     pattern: Option<Glob<'a>>,
     /// Matching an element exceeded the glob work limit.
     is_too_hard: Cell<bool>,
+    /// The elements that the page has looked at.
+    visited: Cell<u64>,
 }
 
 impl<'a> ScanOptions<'a> {
@@ -75,7 +78,12 @@ impl<'a> ScanOptions<'a> {
         args: &[&'a [u8]],
         mut other: impl FnMut(&'a [u8], &'a [u8]) -> bool,
     ) -> Result<Self, CommandError> {
-        let mut options = Self { count: COUNT_DEFAULT, pattern: None, is_too_hard: Cell::new(false) };
+        let mut options = Self {
+            count: COUNT_DEFAULT,
+            pattern: None,
+            is_too_hard: Cell::new(false),
+            visited: Cell::new(0),
+        };
         let (pairs, rest) = args.as_chunks::<2>();
         for [option, value] in pairs {
             if option.eq_ignore_ascii_case(b"count") {
@@ -123,7 +131,8 @@ impl<'a> ScanOptions<'a> {
     }
 
     /// Returns the page, or an error if matching exceeded the work limit.
-    fn check_work_limit<T>(&self, page: Page<T>) -> Result<Page<T>, CommandError> {
+    fn finish<T>(&self, page: Page<T>, reply: &mut Reply<'_>) -> Result<Page<T>, CommandError> {
+        reply.set_scanned(self.visited.get() * LOOKUP_STEPS + self.pattern.as_ref().map_or(0, glob_steps));
         if self.is_too_hard.get() { Err(TooComplex.into()) } else { Ok(page) }
     }
 
@@ -132,8 +141,10 @@ impl<'a> ScanOptions<'a> {
         &self,
         all: impl Iterator<Item = T>,
         wanted: impl Fn(&T) -> bool,
+        reply: &mut Reply<'_>,
     ) -> Result<Page<T>, CommandError> {
-        self.check_work_limit(Page { found: all.filter(wanted).collect(), next: Cursor(0) })
+        let found = all.inspect(|_| self.visited.update(|count| count + 1)).filter(wanted).collect();
+        self.finish(Page { found, next: Cursor(0) }, reply)
     }
 
     /// The next page. `from` iterates from a given hash on, in hash order.
@@ -142,6 +153,7 @@ impl<'a> ScanOptions<'a> {
         cursor: Cursor,
         from: impl FnOnce(u64) -> I,
         wanted: impl Fn(&T) -> bool,
+        reply: &mut Reply<'_>,
     ) -> Result<Page<T>, CommandError> {
         let mut page = Page { found: Vec::new(), next: Cursor(0) };
         let mut position = None;
@@ -151,12 +163,13 @@ impl<'a> ScanOptions<'a> {
                 page.next = Cursor((hash >> CURSOR_SHIFT) + 1);
                 break;
             }
+            self.visited.update(|count| count + 1);
             position = Some(hash >> CURSOR_SHIFT);
             if wanted(&item) {
                 page.found.push(item);
             }
         }
-        self.check_work_limit(page)
+        self.finish(page, reply)
     }
 }
 
@@ -196,7 +209,7 @@ mod tests {
         let (mut cursor, mut pages) = (Cursor(0), Vec::new());
         loop {
             let from = |hash| hashes.iter().map(|&h| (h, h)).skip_while(move |(h, _)| *h < hash);
-            let page = options.page(cursor, from, |_| true).unwrap();
+            let page = options.page(cursor, from, |_| true, &mut Reply::discard()).unwrap();
             pages.push(page.found);
             cursor = page.next;
             if cursor.0 == 0 {
@@ -253,7 +266,9 @@ mod tests {
             assert_eq!(cursor(text), None, "{text:?}");
         }
         let options = ScanOptions::of_members(&[]).unwrap();
-        let page = options.page(Cursor(u64::MAX), |_| [(0, 0)].into_iter(), |_| true).unwrap();
+        let page = options
+            .page(Cursor(u64::MAX), |_| [(0, 0)].into_iter(), |_| true, &mut Reply::discard())
+            .unwrap();
         assert_eq!((page.found.len(), page.next.0), (0, 0));
     }
 }

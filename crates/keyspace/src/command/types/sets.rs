@@ -7,10 +7,12 @@ use quorate_data::random::Random;
 use quorate_data::types::hashed::Entry;
 use quorate_data::types::sample::sample;
 use quorate_data::types::set::{Member, Set, difference, intersection, union};
+use quorate_data::value::Value;
 
 use super::member_ttl::expiry_after_move;
 use super::random_members::{Count, Picks};
 use super::scan::{self, Cursor, ScanOptions};
+use crate::command::estimates::partial_intersection;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::state::events::NotifyFlags;
@@ -291,10 +293,12 @@ pub(crate) fn sintercard(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let sets = sets_of!(ctx, keys)?;
     let mut found = 0;
     if let Some(mut sets) = all_exist(&sets) {
-        intersection(&ctx.rules(), &mut sets, |_| {
+        let tested = intersection(&ctx.rules(), &mut sets, |_| {
             found += 1;
             found != limit
         });
+        let sizes = keys.iter().filter_map(|key| ctx.peek(key)).map(Value::size);
+        reply.set_scanned(partial_intersection(sizes, tested));
     }
     reply.int(found);
     Ok(())
@@ -363,13 +367,16 @@ pub(crate) fn sscan(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let options = ScanOptions::of_members(ctx.args.get(3..).unwrap_or_default())?;
     match set.as_hashed() {
         None => {
-            let page =
-                options.single_page(set.iter(), |member| options.matches(member.bytes(&mut [0; _])))?;
+            let page = options.single_page(
+                set.iter(),
+                |member| options.matches(member.bytes(&mut [0; _])),
+                reply,
+            )?;
             page.reply(reply, 1, |reply, member| reply_member(member, reply));
         }
         Some(hashed) => {
             let wanted = |entry: &&Entry| options.matches(entry.key());
-            let page = options.page(cursor, |hash| hashed.iter_from_hash(hash), wanted)?;
+            let page = options.page(cursor, |hash| hashed.iter_from_hash(hash), wanted, reply)?;
             page.reply(reply, 1, |reply, entry| reply.bulk(entry.key()));
         }
     }

@@ -17,6 +17,7 @@ use quorate_data::encodings::EncodingRules;
 use quorate_data::error::CommandError;
 use quorate_data::level::Behaviour;
 use quorate_data::number::parse_i64;
+use quorate_data::types::stream::Group;
 use quorate_data::types::stream::{
     ENTRY_BYTES_MAX, Entry, Removable, RequestedId, Stream, StreamId, Trim, TrimTo,
 };
@@ -24,6 +25,7 @@ use quorate_data::value::Value;
 
 use self::delete::Mode;
 use self::producers::Producer;
+use crate::command::estimates::LOOKUP_STEPS;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::state::events::NotifyFlags;
@@ -259,6 +261,7 @@ pub(crate) fn xadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         |first: &StreamId| args.id == RequestedId::Next && old.is_none_or(|stream| stream.last_id() < *first);
     let wanted = ctx.keyspace.first_stream_id(key).filter(is_next).map_or(args.id, RequestedId::Exactly);
     let id = new_id(old, wanted, now_ms, pairs)?;
+    reply.set_scanned(trim_steps(old, args.mode, EXAMINED_MAX));
     let add = |stream: &mut Stream| {
         stream.append(id, pairs, &rules);
         if let Some(message) = &message {
@@ -361,6 +364,7 @@ pub(crate) fn xtrim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, level) = (ctx.arg(1), ctx.keyspace.level());
     let args = TrimArgs::parse(ctx.args, false, &ctx.rules(), level)?;
     let (trim, mode) = (args.trim.ok_or(CommandError::SYNTAX)?, args.mode);
+    reply.set_scanned(trim_steps(ctx.get_stream(key)?, mode, u64::MAX));
     let would_trim = ctx.get_stream(key)?.is_some_and(|stream| match removable(mode, u64::MAX, level) {
         Some(removable) => !stream.plan_trim(&trim, removable).is_empty(),
         None if mode == Some(Mode::Acked) => !stream.surplus_not_needed(&trim).is_empty(),
@@ -497,4 +501,12 @@ fn check_setid(stream: &Stream, id: StreamId, entries_added: Option<u64>) -> Out
         Some(added) if added < stream.len() as u64 => Err(BELOW_LEN),
         _ => Ok(()),
     }
+}
+
+/// The work of a trim apart from the entries that it removes. ACKED skips up to `skipped_max` pending entries, and asks each group about each.
+fn trim_steps(stream: Option<&Stream>, mode: Option<Mode>, skipped_max: u64) -> u64 {
+    let (Some(stream), Some(Mode::Acked | Mode::DelRef)) = (stream, mode) else { return 0 };
+    let pending: usize = stream.groups().map(Group::pending_len).sum();
+    let skipped = if mode == Some(Mode::Acked) { pending.min(stream.len()) as u64 } else { 0 };
+    (1 + skipped.min(skipped_max)) * stream.group_count() as u64 * LOOKUP_STEPS
 }

@@ -13,6 +13,7 @@ use quorate_data::number::{I64_TEXT_BYTES_MAX, IncrementError, increment_by_floa
 use quorate_data::types::string::{STRING_BYTES_MAX, Str};
 
 use super::blocking::parse_timeout_ms;
+use crate::command::estimates::BYTES_PER_STEP;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::state::events::NotifyFlags;
@@ -203,7 +204,7 @@ pub(crate) fn set(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let db = ctx.db();
     let is_overtaken = options.token.is_some_and(|token| !ctx.keyspace.holds_lease(db, key, token));
     let is_other = match &options.condition {
-        Some(condition) => !condition.holds(ctx.get_string(key)?)?,
+        Some(condition) => !condition.holds(ctx.get_string(key)?, reply)?,
         None => false,
     };
     if options.get {
@@ -374,12 +375,12 @@ pub(crate) fn delex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         [] => true,
         [option, value] if !level.follows_redis_8_8 => {
             let condition = Condition::parse(option, Some(value), level)?.ok_or(CommandError::SYNTAX)?;
-            condition.holds(ctx.get_string(key)?)?
+            condition.holds(ctx.get_string(key)?, reply)?
         }
         _ if !level.follows_redis_8_8 => return Err(CommandError::SYNTAX),
         [option, value] => match ctx.get_string(key).map_err(|_| NO_STRING)? {
             None => false,
-            held => Condition::parse(option, Some(value), level)?.ok_or(NO_CONDITION)?.holds(held)?,
+            held => Condition::parse(option, Some(value), level)?.ok_or(NO_CONDITION)?.holds(held, reply)?,
         },
         _ => return Err(CommandError::wrong_arity("delex")),
     };
@@ -390,7 +391,10 @@ pub(crate) fn delex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 /// `DIGEST key`
 pub(crate) fn digest(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     match ctx.get_string(ctx.arg(1))? {
-        Some(string) => reply.bulk(condition::digest(string.bytes(&mut [0; _])).as_bytes()),
+        Some(string) => {
+            reply.set_scanned(string.len() as u64 / BYTES_PER_STEP);
+            reply.bulk(condition::digest(string.bytes(&mut [0; _])).as_bytes());
+        }
         None => reply.null(),
     }
     Ok(())

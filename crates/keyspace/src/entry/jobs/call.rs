@@ -81,7 +81,9 @@ impl Keyspace {
             self.due_calls.insert(call.user(), (db, key.into()), number, due_ms);
         }
         let steps = self.scripts.take_steps();
-        steps.saturating_add(job.task.text.len() as u64 / 16).saturating_add(call.meter.steps(self))
+        let estimate =
+            steps.saturating_add(job.task.text.len() as u64 / 16).saturating_add(call.meter.steps(self));
+        if self.level().charges_commands { estimate.max(self.budget.charged().steps) } else { estimate }
     }
 
     /// The command line of a job, and the reason if it is not admitted. Below cluster version 7 only its execution checks it.

@@ -20,13 +20,14 @@ mod plan;
 mod reads;
 mod speculate;
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use quorate_inject::{Bug, is_injected};
 
 use super::apply::{Host, Progress};
 use super::batch::BatchReader;
+use crate::state::budget::Charge;
 use crate::state::keyspace::Keyspace;
 use crate::state::write_set::RUN_BYTES_MAX;
 use speculate::Speculation;
@@ -69,6 +70,7 @@ impl Keyspace {
             && self.meta.leases.is_empty()
             && self.txn_locks.weight() == 0
             && !self.blocked.has_work()
+            && self.budget.is_unchecked(Charge::default())
             && !self.settings.reclaims_lazily
             && !self.is_metadata_only()
     }
@@ -101,16 +103,24 @@ impl Keyspace {
             results: (0..length).map(|_| Mutex::default()).collect(),
             end: AtomicUsize::new(length),
             bytes: Arc::default(),
+            steps: AtomicU64::new(0),
         };
         workers.run(run.tasks.len(), &|task| speculation.execute(&run.tasks[task]));
         let (results, bytes) = (speculation.results, speculation.bytes.load(Ordering::Relaxed));
         self.speculation_peak = self.speculation_peak.max(bytes);
         host.end_parallel();
         let mut installed = 0;
+        let was_short = self.memory_short;
         for (result, planned) in results.into_iter().zip(run.elements) {
             let Some(result) = result.into_inner().ok().flatten() else { break };
+            let charge = result.charge;
+            self.begin_request();
+            if !self.budget.is_unchecked(charge) || self.memory_short != was_short {
+                break;
+            }
             self.watch_growth(&planned.element);
             self.install(result, progress, host);
+            self.budget.set_charged(charge);
             let is_short = self.limit_growth(&mut progress.growth);
             (*reader, installed) = (planned.rest, installed + 1);
             let serves = self.blocked.has_work();

@@ -16,6 +16,7 @@ use crate::command::reply::Reply;
 use crate::command::reply::recorded_reply::{RecordedReply, Recorder, ReplyFormat};
 use crate::entry::apply::Host;
 use crate::entry::batch::Header;
+use crate::state::budget::Charge;
 use crate::state::database::Database;
 use crate::state::events::KeyspaceEvent;
 use crate::state::hll_cache::HllCache;
@@ -50,6 +51,7 @@ pub(super) struct Speculated {
     /// The keyspace hits and misses.
     pub(super) lookups: (u64, u64),
     pub(super) lines: LogBuffer,
+    pub(super) charge: Charge,
 }
 
 /// What the workers of one run share.
@@ -67,6 +69,8 @@ pub(super) struct Speculation<'a, 'batch> {
     pub(super) end: AtomicUsize,
     /// The size of the results so far.
     pub(super) bytes: Arc<AtomicUsize>,
+    /// Their work. No element starts once that exceeds the limit of the entry.
+    pub(super) steps: AtomicU64,
 }
 
 impl Speculation<'_, '_> {
@@ -113,6 +117,7 @@ impl Speculation<'_, '_> {
         let Planned { element, keys, .. } = &self.elements[at];
         let set = scratch.write_set.as_mut()?;
         set.report(0).then_some(())?;
+        (self.steps.load(Relaxed) <= self.keyspace.budget.steps_max()).then_some(())?;
         // By position in the write set. The real keyspace or an earlier result holds each of them too.
         let mut olds = Vec::new();
         for &(db, hash, key) in keys {
@@ -128,7 +133,9 @@ impl Speculation<'_, '_> {
         }
         let (version, changes_before, usage) = (scratch.version(), scratch.events.changes(), scratch.usage());
         let mut host = RecordingHost(Recorder::new(self.formats[at], scratch.interest().keys, self.now_ns));
+        scratch.budget = self.keyspace.budget.for_speculation();
         let reply_hash = scratch.apply_one(self.first + at, element, self.header, 0, &mut host);
+        self.steps.fetch_add(scratch.last_charge().steps, Relaxed);
         let mut writes = scratch.write_set.as_mut().filter(|set| !set.is_aborted)?.take();
         let mut bytes = 0;
         for (position, used) in writes.keys.iter_mut().enumerate() {
@@ -156,6 +163,7 @@ impl Speculation<'_, '_> {
             reply_hash,
             lookups: (scratch.usage().hits - usage.hits, scratch.usage().misses - usage.misses),
             lines: std::mem::take(&mut scratch.scripts.lines),
+            charge: scratch.last_charge(),
         })
     }
 }

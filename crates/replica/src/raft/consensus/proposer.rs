@@ -1,13 +1,14 @@
 //! Proposes batches on the leader, and raises the cluster version.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU16, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU16, Ordering};
 
 use bytes::Bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ClientWriteError;
 use quorate_env::Env;
 use quorate_env::net::BoxFuture;
+use quorate_keyspace::MemoryStamp;
 use quorate_keyspace::batch::{self, BatchBuilder, Header};
 use quorate_keyspace::level;
 
@@ -31,6 +32,8 @@ pub(crate) struct Proposer {
     clock: Arc<Clock>,
     /// Whether this node is over `maxmemory`. The replica sets it while it leads.
     pub(crate) memory_short: Arc<AtomicBool>,
+    /// The [`MemoryStamp`] of this node. The replica sets it.
+    pub(crate) memory: Arc<AtomicU8>,
     /// Whether there are fewer other voters than writes require. The replica sets it.
     pub(crate) few_replicas: Arc<AtomicBool>,
     /// The cluster version at the replica's applied index.
@@ -56,6 +59,7 @@ impl Proposer {
             env,
             clock,
             memory_short: Arc::default(),
+            memory: Arc::default(),
             few_replicas: Arc::default(),
             level: Arc::new(level::OLDEST.into()),
             freshness,
@@ -105,6 +109,7 @@ impl Proposer {
         header.time_ms = self.clock.now_ms();
         header.seed = self.env.random.next_u64();
         header.memory_short = self.memory_short.load(Ordering::Relaxed);
+        header.memory = MemoryStamp(self.memory.load(Ordering::Relaxed));
         header.few_replicas = self.few_replicas.load(Ordering::Relaxed);
         header.in_outage = self.freshness.is_in_outage();
         batch::patch_header(&mut batch.bytes, &header);

@@ -33,6 +33,11 @@ impl Steps {
         Self(steps.min(STEPS_MAX))
     }
 
+    /// Whether a command has failed with this error for lack of steps.
+    pub fn is_exhausted_error(error: &CommandError) -> bool {
+        *error == TOO_MANY
+    }
+
     /// The steps that were counted since [`Self::default`].
     pub fn spent(&self) -> usize {
         STEPS_MAX.saturating_sub(self.0)

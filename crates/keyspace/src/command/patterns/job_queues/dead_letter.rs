@@ -7,6 +7,7 @@ use quorate_data::error::CommandError;
 use quorate_data::types::queue::{Job, JobOutcome, Queue, Settings, State};
 
 use super::{ALL_MAX, NOT_RETRIED, ONLY_ALL, Outcome, is, queue_of};
+use crate::command::estimates::LOOKUP_STEPS;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
 
@@ -50,7 +51,8 @@ pub(crate) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
                 _ => !retries && !job.is_compensating(),
             };
             let mut numbers = Vec::new();
-            for job in queue.jobs_from(0).filter(is_meant) {
+            let mut visited = 0;
+            for job in queue.jobs_from(0).inspect(|_| visited += 1).filter(is_meant) {
                 if !(retries && level.identifies_jobs) || queue.can_follow_dependencies(job, &numbers) {
                     numbers.push(job.number);
                 }
@@ -58,6 +60,7 @@ pub(crate) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
                     break;
                 }
             }
+            reply.set_scanned(visited * LOOKUP_STEPS);
             numbers
         }
         ids => ids.iter().flat_map(|id| queue.find_to_manage(id, level)).collect(),

@@ -5,6 +5,7 @@ use quorate_data::level::Behaviour;
 use quorate_data::types::queue::{Job, JobOutcome, Queue, QueueTime, State};
 
 use super::{COUNT_MAX, Outcome, is, number};
+use crate::command::estimates::LOOKUP_STEPS;
 use crate::command::invoke::context::ReadCtx;
 use crate::command::reply::Reply;
 
@@ -52,6 +53,10 @@ pub(crate) fn qinfo(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             let has_state = |job: &&Job| state_of(queue, job, now) == *wanted;
             let from = number(cursor, i64::MAX as u64)?;
             let mut found: Vec<&Job> = queue.jobs_from(from).filter(has_state).take(count + 1).collect();
+            let last = found.get(count).map_or(u64::MAX, |job| job.number);
+            reply.set_scanned(
+                queue.jobs_from(from).take_while(|job| job.number <= last).count() as u64 * LOOKUP_STEPS,
+            );
             let next = if found.len() > count { found.pop().map_or(0, |job| job.number) } else { 0 };
             reply.array(2);
             reply.bulk(next.to_string().as_bytes());

@@ -23,6 +23,7 @@ pub(crate) use wait::{has_outcome, qwait, qwait_or_block};
 use quorate_data::error::CommandError;
 use quorate_data::level::Behaviour;
 use quorate_data::number::parse_i64;
+use quorate_data::size::QUEUE_BYTES;
 use quorate_data::types::queue::{
     Job, Queue, QueueTime, Rate, ReleaseMode, Schedule, TASK_NAME_BYTES_MAX, TRIES_LIMIT_MAX, Task,
 };
@@ -95,7 +96,8 @@ impl Keyspace {
 /// The queue at a key. Creates it if the key is missing.
 fn queue_of<'a>(ctx: &'a mut WriteCtx<'_>, key: &[u8]) -> Result<&'a mut Queue, CommandError> {
     if ctx.get_queue(key)?.is_none() {
-        ctx.set(key, Value::Queue(Box::default()), Expiry::Clear);
+        ctx.keyspace.charge_bytes(QUEUE_BYTES, 0);
+ctx.set(key, Value::Queue(Box::default()), Expiry::Clear);
     }
     ctx.modify_queue(key)?.ok_or(NO_QUEUE)
 }

@@ -19,6 +19,10 @@ pub(super) struct Polygon {
 }
 
 impl Polygon {
+    pub(super) fn vertex_count(&self) -> usize {
+        self.vertices.len()
+    }
+
     /// Parses `count longitude latitude ...`. Returns the number of arguments that it consumed, too.
     pub(super) fn parse(args: &[&[u8]]) -> Result<(Self, usize), CommandError> {
         const COUNT: CommandError = CommandError::fixed("ERR invalid number of vertices");

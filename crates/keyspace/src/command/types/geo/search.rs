@@ -4,15 +4,20 @@ use quorate_data::encodings::EncodingRules;
 use quorate_data::error::CommandError;
 use quorate_data::level::Behaviour;
 use quorate_data::number::{parse_f64, parse_i64};
+use quorate_data::size::Size;
 use quorate_data::types::sorted_set::{ScoredMember, SortedSet};
+use quorate_data::value::Value;
 
 use super::geohash::Point;
 use super::geometry::{Shape, distance};
 use super::polygon::Polygon;
 use super::{Outcome, parse_point, parse_unit, reply_distance, reply_point};
+use crate::command::cost::Inputs;
+use crate::command::estimates::{SORT_STEPS, new_sorted_set};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::command::types::sorted_sets;
+use crate::state::budget::Charge;
 
 /// Which search command was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -270,20 +275,33 @@ impl<'a> Query<'a> {
         if self.any && self.count == 0 { Err(ANY_WITHOUT_COUNT) } else { Ok(()) }
     }
 
-    /// The members within the shape, sorted and limited as requested.
-    fn run<'s>(&self, set: &'s SortedSet) -> Vec<Found<'s>> {
-        let (center, cells) = match (self.center, self.shape, &self.polygon) {
-            (Some(center), Some(shape), _) => (center, shape.cells(center)),
-            (Some(center), _, Some(polygon)) => (center, polygon.cells().into()),
-            _ => return Vec::new(),
+    /// The ranks of the members in the cells that cover the area.
+    fn candidates(&self, set: &SortedSet) -> impl Iterator<Item = std::ops::Range<usize>> {
+        let cells = match (self.center, self.shape, &self.polygon) {
+            (Some(center), Some(shape), _) => shape.cells(center),
+            (Some(_), _, Some(polygon)) => polygon.cells().into(),
+            _ => Default::default(),
         };
+        cells.into_iter().map(|cell| {
+            let (first, end) = cell.scores();
+            set.position(|_, score| score < first)..set.position(|_, score| score < end)
+        })
+    }
+
+    /// The work of testing one member.
+    fn test_steps(&self) -> u64 {
+        DISTANCE_STEPS + self.polygon.as_ref().map_or(0, |polygon| polygon.vertex_count() as u64 / 4)
+    }
+
+    /// The members within the shape, sorted and limited as requested.
+    fn run<'s>(&self, set: &'s SortedSet, reply: &mut Reply<'_>) -> Vec<Found<'s>> {
+        let Some(center) = self.center else { return Vec::new() };
         let enough = if self.any { self.count } else { usize::MAX };
         let mut all = Vec::new();
-        for cell in cells {
-            let (first, end) = cell.scores();
-            let begin = set.position(|_, score| score < first);
-            let end = set.position(|_, score| score < end);
-            let found = set.range(begin..end, false).filter_map(|(member, score)| {
+        let mut tested = 0;
+        for ranks in self.candidates(set) {
+            let found = set.range(ranks, false).filter_map(|(member, score)| {
+                tested += 1;
                 let point = Point::of_score(score);
                 let distance = match &self.polygon {
                     Some(polygon) => polygon.contains(point).then(|| distance(center, point))?,
@@ -293,6 +311,7 @@ impl<'a> Query<'a> {
             });
             all.extend(found.take(enough - all.len()));
         }
+        reply.set_scanned(tested * self.test_steps() + all.len() as u64 * SORT_STEPS);
         let order = match self.order {
             // COUNT without ANY returns the nearest.
             Order::Any if self.count > 0 && !self.any => Order::Ascending,
@@ -354,7 +373,8 @@ fn read(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>, form: Form) -> Outcome {
         form,
         &Source { args: ctx.args, rules: &ctx.rules(), level: ctx.keyspace.level(), set },
     )?;
-    query.reply(reply, &set.map_or_else(Vec::new, |set| query.run(set)));
+    let found = set.map_or_else(Vec::new, |set| query.run(set, reply));
+    query.reply(reply, &found);
     Ok(())
 }
 
@@ -364,7 +384,7 @@ fn write(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, form: Form) -> Outcome {
         form,
         &Source { args: ctx.args, rules: &ctx.rules(), level: ctx.keyspace.level(), set },
     )?;
-    let found = set.map_or_else(Vec::new, |set| query.run(set));
+    let found = set.map_or_else(Vec::new, |set| query.run(set, reply));
     match query.store {
         None => query.reply(reply, &found),
         Some(key) => {
@@ -425,4 +445,44 @@ pub(crate) fn stored_position<const OPTIONS: usize, const DISTANCES: bool>(args:
         };
     }
     found.filter(|&(at, distances)| at < args.len() && distances == DISTANCES).map(|(at, _)| at)
+}
+
+/// The work of decoding a position and computing its distance.
+const DISTANCE_STEPS: u64 = 10;
+
+/// The charge of a search, if all members of its cells match.
+fn estimate(inputs: &Inputs<'_>, form: Form) -> Charge {
+    let Some(Value::SortedSet(set)) = inputs.get(inputs.args[form.source()]) else {
+        return Charge::default();
+    };
+    let keyspace = inputs.keyspace;
+    let source = Source {
+        args: inputs.args,
+        rules: &keyspace.settings.rules,
+        level: keyspace.level(),
+        set: Some(set),
+    };
+    let Ok(query) = Query::parse(form, &source) else { return Charge::default() };
+
+    let is_stored = query.store.is_some();
+    query.candidates(set).fold(Charge::default(), |charge, ranks| {
+        let count = Size { elements: ranks.len() as u64, ..Size::default() };
+        let members = if is_stored { sorted_sets::size_of_ranks(set, ranks) } else { count };
+        charge.plus(new_sorted_set(is_stored, members, members.elements * query.test_steps()))
+    })
+}
+
+/// The charge of GEOSEARCH and GEOSEARCHSTORE.
+pub(crate) fn estimate_search(inputs: &Inputs<'_>) -> Charge {
+    estimate(inputs, if inputs.command.is_write() { Form::SearchStore } else { Form::Search })
+}
+
+/// The charge of GEORADIUS and its read-only variant.
+pub(crate) fn estimate_radius(inputs: &Inputs<'_>) -> Charge {
+    estimate(inputs, Form::Radius { may_store: inputs.command.is_write() })
+}
+
+/// The charge of GEORADIUSBYMEMBER and its read-only variant.
+pub(crate) fn estimate_radius_by_member(inputs: &Inputs<'_>) -> Charge {
+    estimate(inputs, Form::RadiusByMember { may_store: inputs.command.is_write() })
 }

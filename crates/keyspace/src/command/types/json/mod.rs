@@ -8,7 +8,11 @@ use quorate_data::number::parse_i64;
 use quorate_data::types::json::{Number, Steps};
 
 pub(crate) use self::writes::path_changes;
+use crate::command::estimates::PATH_STEP_BYTES;
 use crate::command::reply::Reply;
+use crate::state::request_limits::Limits;
+
+
 
 type Outcome<T = ()> = Result<T, CommandError>;
 
@@ -18,13 +22,20 @@ const LEGACY_ROOT: &[u8] = b".";
 
 /// Runs a handler within the work limit, and reports its work.
 pub(crate) fn counted(
+    limits: Limits,
     reply: &mut Reply<'_>,
     run: impl FnOnce(&mut Reply<'_>, &mut Steps) -> Outcome,
 ) -> Outcome {
-    let mut steps = Steps::default();
+    // Each step may keep a match or a copy, so the memory limit lowers the steps.
+    let mut steps = Steps::at_most(usize::try_from(limits.bytes / PATH_STEP_BYTES).unwrap_or(usize::MAX));
+    let withheld = steps.spent();
+
     let outcome = run(reply, &mut steps);
-    reply.set_work(steps.spent());
-    outcome
+    reply.set_work(steps.spent() - withheld);
+    match outcome {
+        Err(error) if withheld > 0 && Steps::is_exhausted_error(&error) => Err(CommandError::REQUEST_MEMORY),
+        outcome => outcome,
+    }
 }
 
 fn integer(text: &[u8]) -> Outcome<i64> {

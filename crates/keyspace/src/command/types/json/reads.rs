@@ -6,9 +6,11 @@ use quorate_data::error::CommandError;
 use quorate_data::types::json::{
     Document, Equality, Format, Kind, NO_SUCH_KEY, Node, Path, Steps, TextWriter,
 };
+use quorate_data::types::string::STRING_BYTES_MAX;
 use smallvec::SmallVec;
 
 use super::{LEGACY_ROOT, NO_SUCH_PATH, Outcome, integer, put_number, refuse_unsupported};
+use crate::command::estimates::BYTES_PER_STEP;
 use crate::command::invoke::context::ReadCtx;
 use crate::command::reply::Reply;
 use crate::command::server::introspect;
@@ -56,14 +58,19 @@ pub(crate) fn get(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>, steps: &mut Steps) -
         paths.iter().map(|path| find(document, path, is_legacy, steps)).collect::<Outcome<_>>()?;
     let bytes = found.iter().map(|matches| bytes_of(matches)).sum();
     steps.charge_bytes(bytes)?;
-    reply.bulk(&TextWriter::write(format, bytes, |out| match &found[..] {
+    let text = TextWriter::write_within(format, bytes, text_bytes_max(ctx), |out| match &found[..] {
         [matches] => put_text(out, matches, is_legacy),
         _ => {
             let mut seen = BTreeSet::new();
             let members = texts.iter().copied().zip(&found).filter(|(text, _)| seen.insert(*text));
             out.object(members, |out, matches| put_text(out, matches, is_legacy))
         }
-    })?);
+    });
+    // Whitespace is not among the steps, so a text that fails may have been long.
+    if text.as_ref().is_err_and(|error| *error != NO_SUCH_PATH) {
+        reply.set_scanned(STRING_BYTES_MAX as u64 / BYTES_PER_STEP);
+    }
+    reply.bulk(&text?);
     Ok(())
 }
 
@@ -104,9 +111,12 @@ pub(crate) fn mget(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>, steps: &mut Steps) 
             Some(matches) => {
                 let bytes = bytes_of(&matches);
                 steps.charge_bytes(bytes)?;
-                reply.bulk(&TextWriter::write(Format::default(), bytes, |out| {
-                    put_text(out, &matches, path.is_legacy())
-                })?);
+                reply.bulk(&TextWriter::write_within(
+                    Format::default(),
+                    bytes,
+                    text_bytes_max(ctx),
+                    |out| put_text(out, &matches, path.is_legacy()),
+                )?);
             }
         }
     }
@@ -283,4 +293,9 @@ pub(crate) fn debug_memory(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>, steps: &mut
 pub(crate) fn debug_help(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     introspect::help("json.debug", reply);
     Ok(())
+}
+
+/// The longest text that the memory limit allows. Its buffer doubles as it grows, and the reply copies it.
+fn text_bytes_max(ctx: &ReadCtx<'_>) -> usize {
+    usize::try_from(ctx.limits().bytes / 3).unwrap_or(usize::MAX)
 }

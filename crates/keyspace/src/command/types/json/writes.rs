@@ -111,10 +111,15 @@ fn store(ctx: &mut WriteCtx<'_>, key: &[u8], editor: Editor, event: &'static str
     }
     match editor.into_document() {
         None => _ = ctx.remove(key),
-        Some(new) => match ctx.modify_json(key) {
-            Ok(Some(document)) => *document = new,
-            _ => ctx.set(key, new, Expiry::Clear),
-        },
+        Some(new) => {
+            let old_bytes = ctx.peek(key).map_or(0, |old| old.size().bytes);
+            let added = (new.byte_len() as u64).saturating_sub(old_bytes);
+            ctx.keyspace.charge_bytes(added, added);
+            match ctx.modify_json(key) {
+                Ok(Some(document)) => *document = new,
+                _ => ctx.set(key, new, Expiry::Clear),
+            }
+        }
     }
     ctx.notify(NotifyFlags::MODULE, event, key);
 }

@@ -5,6 +5,7 @@ use quorate_data::number::parse_i64;
 use quorate_data::types::list::List;
 
 use super::{Outcome, index_range};
+use crate::command::estimates::BYTES_PER_STEP;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::state::events::NotifyFlags;
@@ -57,7 +58,10 @@ pub(crate) fn linsert(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
         reply.int(0);
         return Ok(());
     };
-    let Some(index) = list.iter_from(0).position(|other| other == pivot) else {
+    let mut matches = Matches::new(list, pivot, false);
+    let found = matches.next();
+    reply.set_scanned(matches.steps());
+    let Some(index) = found else {
         reply.int(-1);
         return Ok(());
     };
@@ -80,7 +84,9 @@ pub(crate) fn lrem(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     };
     let most =
         if count == 0 { list.len() } else { usize::try_from(count.unsigned_abs()).unwrap_or(usize::MAX) };
-    let mut found = Matches::new(list, element, count < 0).take(most).collect::<Vec<_>>();
+    let mut matches = Matches::new(list, element, count < 0);
+    let mut found = matches.by_ref().take(most).collect::<Vec<_>>();
+    reply.set_scanned(matches.steps());
     if count < 0 {
         found.reverse();
     }
@@ -178,9 +184,11 @@ pub(crate) fn lpos(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let all_if_zero = |n: u64| if n == 0 { usize::MAX } else { usize::try_from(n).unwrap_or(usize::MAX) };
     let mut found = Vec::new();
     if let Some(list) = ctx.get_list(ctx.arg(1))? {
-        let matches = Matches::new(list, ctx.arg(2), wanted.from_the_end).within(all_if_zero(wanted.len_max));
+        let mut matches =
+            Matches::new(list, ctx.arg(2), wanted.from_the_end).within(all_if_zero(wanted.len_max));
         let skipped = usize::try_from(wanted.rank - 1).unwrap_or(usize::MAX);
-        found.extend(matches.skip(skipped).take(wanted.count.map_or(1, all_if_zero)));
+        found.extend(matches.by_ref().skip(skipped).take(wanted.count.map_or(1, all_if_zero)));
+        reply.set_scanned(matches.steps());
     }
     match (wanted.count, found.first()) {
         (Some(_), _) => {
@@ -219,6 +227,11 @@ impl<'a> Matches<'a> {
     /// Limits the number of elements to compare.
     fn within(self, most: usize) -> Self {
         Self { most, ..self }
+    }
+
+    /// The work of the comparisons so far.
+    fn steps(&self) -> u64 {
+        self.done as u64 * (1 + self.element.len() as u64 / BYTES_PER_STEP)
     }
 }
 

@@ -12,6 +12,7 @@ use quorate_data::value::Value;
 use super::range::store;
 use super::source::Source;
 use super::{Outcome, reply_pairs};
+use crate::command::estimates::partial_intersection;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 
@@ -153,7 +154,7 @@ impl<'a> Combination<'a> {
     fn members(&self, rules: &EncodingRules) -> Vec<Member<'a>> {
         match self.operation {
             Operation::Union => self.union(),
-            Operation::Intersection => self.intersection(rules).collect(),
+            Operation::Intersection => self.intersection(rules).flatten().collect(),
             Operation::Difference => self.difference(rules),
         }
     }
@@ -179,9 +180,9 @@ impl<'a> Combination<'a> {
         all
     }
 
-    fn intersection<'s>(&'s self, rules: &'s EncodingRules) -> impl Iterator<Item = Member<'a>> + 's {
+    fn intersection<'s>(&'s self, rules: &'s EncodingRules) -> impl Iterator<Item = Option<Member<'a>>> + 's {
         let (first, others) = self.inputs.split_first().expect("at least one key");
-        first.source.iter().filter_map(move |(member, score)| {
+        first.source.iter().map(move |(member, score)| {
             let mut score = zero_if_nan(self.aggregate.weigh(first.weight, score));
             for other in others {
                 let theirs = self.aggregate.weigh(other.weight, other.source.score(rules, &member)?);
@@ -271,6 +272,14 @@ pub(crate) fn zintercard(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         ctx.keyspace.level(),
     )?;
     let limit = if combination.limit == 0 { usize::MAX } else { combination.limit };
-    reply.count(combination.intersection(&ctx.rules()).take(limit).count());
+    let mut tested = 0;
+    reply
+        .count(combination.intersection(&ctx.rules()).inspect(|_| tested += 1).flatten().take(limit).count());
+
+    let keys = &args[1..=combination.inputs.len()];
+    reply.set_scanned(partial_intersection(
+        keys.iter().filter_map(|key| ctx.peek(key)).map(Value::size),
+        tested,
+    ));
     Ok(())
 }

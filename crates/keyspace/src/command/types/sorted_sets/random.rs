@@ -92,8 +92,8 @@ pub(crate) fn zscan(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (options, has_scores) = ScanOptions::of_pairs(&ctx.args[3..], b"noscores", ctx.keyspace.level())?;
     let wanted = |pair: &(&[u8], f64)| options.matches(pair.0);
     let page = match set.is_packed() {
-        true => options.single_page(set.iter(), wanted)?,
-        false => options.page(cursor, |hash| set.iter_from_hash(hash), wanted)?,
+        true => options.single_page(set.iter(), wanted, reply)?,
+        false => options.page(cursor, |hash| set.iter_from_hash(hash), wanted, reply)?,
     };
     page.reply(reply, 1 + usize::from(has_scores), |reply, (member, score)| {
         reply.bulk(member);

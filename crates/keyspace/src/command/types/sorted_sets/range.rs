@@ -3,12 +3,17 @@
 use quorate_data::encodings::EncodingRules;
 use quorate_data::error::CommandError;
 use quorate_data::number::parse_i64;
+use quorate_data::size::Size;
 use quorate_data::types::sorted_set::{ScoredMember, SortedSet};
+use quorate_data::value::Value;
 
 use super::bounds::{Bounds, By};
 use super::{Outcome, reply_pairs};
+use crate::command::cost::Inputs;
+use crate::command::estimates::new_sorted_set;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
+use crate::state::budget::Charge;
 use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
 
@@ -239,4 +244,22 @@ pub(crate) fn zremrangebyscore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) ->
 /// `ZREMRANGEBYLEX key min max`
 pub(crate) fn zremrangebylex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     remove_range(ctx, reply, "zremrangebylex", By::Lex)
+}
+
+/// The charge of ZRANGESTORE.
+pub(crate) fn estimate_zrangestore(inputs: &Inputs<'_>) -> Charge {
+    let form = Form { by: None, reverse: None, may_have_scores: false };
+    let (Ok(selection), Some(Value::SortedSet(set))) =
+        (Selection::parse(&inputs.args[3..], form), inputs.get(inputs.args[2]))
+    else {
+        return Charge::default();
+    };
+    new_sorted_set(true, size_of_ranks(set, selection.ranks(set)), 0)
+}
+
+/// The size of the members with these ranks.
+pub(crate) fn size_of_ranks(set: &SortedSet, ranks: std::ops::Range<usize>) -> Size {
+    let elements = ranks.len() as u64;
+    let bytes = set.range(ranks, false).map(|(member, _)| member.len() as u64).sum();
+    Size { elements, bytes, memory: bytes }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_data::size::STREAM_PART_BYTES;
 use quorate_data::{
     error::CommandError,
     level::Behaviour,
@@ -158,6 +159,8 @@ pub(crate) fn xclaim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             None => count_delivery(pending.deliveries, args.just_id, level),
         };
     };
+    let forced = if args.force { plan.claimed.len() as u64 } else { 0 };
+    ctx.keyspace.charge_bytes(forced * STREAM_PART_BYTES, 0);
     let Some(stream) = ctx.modify_groups(key) else { return Ok(()) };
     let is_new = stream.modify_group(name, |group| {
         if args.last_id > group.last_id() {
@@ -234,6 +237,12 @@ pub(crate) fn xautoclaim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outco
     let (args, level) = (AutoclaimArgs::parse(ctx.args)?, ctx.keyspace.level());
     let (stream, group) = group_of(ctx)?;
     let (plan, next) = plan_autoclaim(stream, group, &args, now_ms);
+    let attempts = args.count.saturating_mul(ATTEMPTS);
+    let visited = group
+        .pending_from(args.start)
+        .take(attempts)
+        .take_while(|pending| next == StreamId::MIN || pending.id < next);
+    reply.set_scanned(visited.count() as u64 * ENTRY_LOOKUP_STEPS);
     reply.array(3);
     reply_id(reply, next);
     reply.array(plan.claimed.len());
@@ -254,8 +263,6 @@ pub(crate) fn xautoclaim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outco
 
 /// Decides which entries are claimed. Also returns the cursor for the next call, which is `0-0` at the end.
 fn plan_autoclaim(stream: &Stream, group: &Group, args: &AutoclaimArgs, now_ms: u64) -> (Plan, StreamId) {
-    /// The number of pending entries examined for each one requested.
-    const ATTEMPTS: usize = 10;
     let mut plan = Plan::default();
     let mut attempts = args.count.saturating_mul(ATTEMPTS);
     for pending in group.pending_from(args.start) {
@@ -364,3 +371,8 @@ pub(crate) fn xnack(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     reply.count(given_back);
     Ok(())
 }
+
+/// The number of pending entries examined for each one requested.
+const ATTEMPTS: usize = 10;
+/// The work of finding an entry, which scans its node.
+const ENTRY_LOOKUP_STEPS: u64 = 64;

@@ -4,6 +4,7 @@ use quorate_data::error::CommandError;
 use quorate_data::types::stream::{Stream, StreamId};
 
 use super::{Outcome, exact_ids, integer};
+use crate::command::estimates::LOOKUP_STEPS;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
 use crate::state::events::NotifyFlags;
@@ -137,6 +138,7 @@ fn reply_outcomes(outcomes: &[i64], reply: &mut Reply<'_>) {
 pub(crate) fn xdelex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let key = ctx.arg(1);
     let Some((mode, ids)) = parse(ctx, 2, None, reply)? else { return Ok(()) };
+    reply.set_scanned(group_steps(ctx.get_stream(key)?, mode, ids.len()));
     let mut outcomes = vec![NO_ENTRY; ids.len()];
     if ctx.get_stream(key)?.is_some_and(|stream| ids.iter().any(|id| stream.contains(*id)))
         && let Some(stream) = ctx.modify_stream(key)?
@@ -168,6 +170,7 @@ pub(crate) fn xdelex(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 pub(crate) fn xackdel(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, group, level) = (ctx.arg(1), ctx.arg(2), ctx.keyspace.level());
     let Some((mode, ids)) = parse(ctx, 3, Some(group), reply)? else { return Ok(()) };
+    reply.set_scanned(group_steps(ctx.get_stream(key)?, mode, ids.len()));
     let mut outcomes = vec![NO_ENTRY; ids.len()];
     let group_of = |stream: &Stream| {
         stream.group(group).is_some_and(|group| ids.iter().any(|id| group.pending(*id).is_some()))
@@ -190,4 +193,10 @@ pub(crate) fn xackdel(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
     }
     reply_outcomes(&outcomes, reply);
     Ok(())
+}
+
+/// The work of looking up these many IDs in each group.
+fn group_steps(stream: Option<&Stream>, mode: Mode, ids: usize) -> u64 {
+    let groups = stream.filter(|_| mode != Mode::KeepRef).map_or(0, Stream::group_count);
+    (groups * ids) as u64 * LOOKUP_STEPS
 }

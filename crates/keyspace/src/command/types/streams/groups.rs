@@ -6,6 +6,7 @@ use quorate_data::types::stream::{Gaps, Group, Pending, Stream, StreamId};
 use super::{
     Outcome, any_id, error_name, exact_id, exact_ids, integer, interval_end, interval_start, reply_id,
 };
+use crate::command::estimates::LOOKUP_STEPS;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::command::server::introspect;
@@ -256,6 +257,7 @@ pub(crate) fn xpending(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 
 fn pending_summary(group: &Group, reply: &mut Reply<'_>) {
     reply.array(4);
+    reply.set_scanned(group.consumers().len() as u64);
     reply.count(group.pending_len());
     let first = group.pending_from(StreamId::MIN).next();
     let (Some(first), Some(last)) = (first, group.last_pending()) else {
@@ -276,7 +278,9 @@ fn pending_summary(group: &Group, reply: &mut Reply<'_>) {
 }
 
 fn pending_entries(group: &Group, filter: &Filter<'_>, now_ms: u64, reply: &mut Reply<'_>) {
+    let visited = std::cell::Cell::new(0);
     let is_wanted = |pending: &&Pending| {
+        visited.update(|count| count + 1);
         filter.min_idle_ms == 0 || idle_ms(now_ms, pending.delivered_ms) >= filter.min_idle_ms
     };
     let open = reply.open();
@@ -301,6 +305,7 @@ fn pending_entries(group: &Group, filter: &Filter<'_>, now_ms: u64, reply: &mut 
             pending.filter(is_wanted).take(filter.count).for_each(&mut show);
         }
     }
+    reply.set_scanned(visited.get() * LOOKUP_STEPS);
     reply.close_array(open, found);
 }
 

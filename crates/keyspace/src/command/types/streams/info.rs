@@ -11,6 +11,7 @@ use super::{
     groups::{idle_ms, no_such_group, wrong_subcommand},
     integer, reply_entries, reply_entry, reply_id,
 };
+use crate::command::estimates::SORT_STEPS;
 use crate::command::invoke::context::ReadCtx;
 use crate::command::reply::Reply;
 use crate::command::server::introspect;
@@ -50,7 +51,9 @@ fn named_if_known(reply: &mut Reply<'_>, name: &str, n: Option<i64>) {
 /// `XINFO STREAM key [FULL [COUNT count]]`
 pub(crate) fn stream(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let stream = stream_of(ctx)?;
-    match parse_full(ctx)? {
+    let full = parse_full(ctx)?;
+    reply.set_scanned(stream.node_count() as u64 * SORT_STEPS + full.map_or(0, |_| lag_steps(stream)));
+    match full {
         None => {
             reply.map(10 + extra_len(stream));
             reply_head(reply, stream);
@@ -176,6 +179,7 @@ fn reply_full_consumer(reply: &mut Reply<'_>, group: &Group, consumer: &Consumer
 /// `XINFO GROUPS key`
 pub(crate) fn groups(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (stream, level) = (stream_of(ctx)?, ctx.keyspace.level());
+    reply.set_scanned(lag_steps(stream));
     reply.array(stream.group_count());
     for group in stream.groups() {
         reply.map(6);
@@ -208,4 +212,10 @@ pub(crate) fn consumers(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 pub(crate) fn help(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     introspect::help("xinfo", reply);
     Ok(())
+}
+
+/// The work of counting the lag of each group: the entries of one node, and up to half of the nodes.
+fn lag_steps(stream: &Stream) -> u64 {
+    let entries_per_node = stream.len() / stream.node_count().max(1);
+    (stream.group_count() * (stream.node_count() / 2 + entries_per_node)) as u64
 }

@@ -3,6 +3,7 @@
 use quorate_data::error::CommandError;
 use quorate_data::level::Behaviour;
 use quorate_data::number::parse_i64;
+use quorate_data::size::STREAM_PART_BYTES;
 use quorate_data::types::stream::{Entry, Stream, StreamId};
 use smallvec::SmallVec;
 
@@ -398,6 +399,9 @@ pub(crate) fn read_in_group(ctx: &mut WriteCtx<'_>, args: &ReadArgs<'_>, reply: 
                 From::After(id) => deliver_history(stream, group, id, args.count, &mut budget, reply),
             };
         }
+        // Each stream gets its own copy of the name of the consumer.
+        let pending = if group.no_ack { 0 } else { delivery.new.len() as u64 };
+        ctx.keyspace.charge_bytes(pending * STREAM_PART_BYTES + group.consumer.len() as u64, 0);
         if ctx.modify_groups(key).is_some_and(|stream| delivery.record(stream, group, now_ms, most)) {
             notify_new_consumer(ctx, key);
         }

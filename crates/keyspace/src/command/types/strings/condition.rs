@@ -5,6 +5,9 @@ use std::mem::discriminant;
 use quorate_data::{error::CommandError, level::Behaviour, types::string::Str};
 use xxhash_rust::xxh3::xxh3_64;
 
+use crate::command::estimates::BYTES_PER_STEP;
+use crate::command::reply::Reply;
+
 const NO_DIGEST: CommandError =
     CommandError::fixed("ERR a digest has 16 hexadecimal characters, as DIGEST tells them");
 const DIGEST_LENGTH: CommandError = CommandError::fixed("ERR must be exactly 16 hexadecimal characters");
@@ -50,13 +53,16 @@ impl<'a> Condition<'a> {
     }
 
     /// Whether it is met. A missing key equals nothing, and the length of a digest is checked only if the key exists.
-    pub(super) fn holds(&self, held: Option<&Str>) -> Result<bool, CommandError> {
+    pub(super) fn holds(&self, held: Option<&Str>, reply: &mut Reply<'_>) -> Result<bool, CommandError> {
         let mut scratch = [0; _];
         let is_same = match (held.map(|held| held.bytes(&mut scratch)), self.other) {
             (None, _) => false,
             (Some(bytes), Other::Value(value)) => bytes == value,
             (_, Other::Digest(text)) if text.len() != DIGEST_CHARACTERS => return Err(DIGEST_LENGTH),
-            (Some(bytes), Other::Digest(text)) => parse_digest(text) == Some(xxh3_64(bytes)),
+            (Some(bytes), Other::Digest(text)) => {
+                reply.set_scanned(bytes.len() as u64 / BYTES_PER_STEP);
+                parse_digest(text) == Some(xxh3_64(bytes))
+            }
         };
         Ok(is_same == self.is_equal)
     }

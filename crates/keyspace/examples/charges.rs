@@ -1,0 +1,86 @@
+//! Runs every command of the table on states of several sizes, to compare its charge with its real cost. `bench/charges` drives it.
+//!
+//! Each output line describes one call of [`measured`]: the mode, the scale, the charged steps, the nanoseconds, and the command line.
+//!
+//! | mode | what is measured |
+//! |---|---|
+//! | `commands` | each line once |
+//! | `pipelines` | entries that repeat a line 20 and 200 times |
+//! | `loops` | a script that repeats a line until `script-steps-max` ends it |
+
+#[allow(dead_code, reason = "shared with the tests")]
+#[path = "../tests/charges/cases.rs"]
+mod cases;
+#[allow(dead_code, reason = "shared with the tests")]
+#[path = "../tests/families/lines.rs"]
+mod lines;
+
+use cases::{SCALES, Scale, State, abbreviated, commands, words};
+use lines::Line;
+use quorate_keyspace::command::{Command, Flags};
+
+const RANDOM_LINES: usize = 2;
+const PIPELINE_LENGTHS: [usize; 2] = [20, 200];
+const LOOP_STEPS: u64 = 4_000_000;
+const LOOP: &str = "EVAL local~call=redis.pcall~while~true~do~call(unpack(ARGV))~end 0";
+
+/// Applies an entry, and returns the nanoseconds. Callgrind finds this function by its name.
+#[inline(never)]
+#[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a benchmark needs a clock")]
+fn measured(state: &mut State, payload: &[u8]) -> u128 {
+    let start = std::time::Instant::now();
+    state.apply(payload);
+    start.elapsed().as_nanos()
+}
+
+/// The entries that measure a line in a mode, each with its label.
+fn entries(mode: &str, command: &Command, line: &Line) -> Vec<(String, Vec<Line>)> {
+    match mode {
+        "commands" => vec![(mode.to_owned(), vec![line.clone()])],
+        "pipelines" => {
+            PIPELINE_LENGTHS.map(|length| (format!("pipeline-{length}"), vec![line.clone(); length])).into()
+        }
+        "loops" if command.flags.contains(Flags::NOSCRIPT) => Vec::new(),
+        // The fastest of several runs is the least disturbed.
+        "loops" => vec![(mode.to_owned(), vec![[words(LOOP), line.clone()].concat()]); 2],
+        _ => panic!("commands|pipelines|loops [PART_OF_A_NAME]"),
+    }
+}
+
+fn run(mode: &str, filter: &str, scale: Scale) {
+    let mut state = State::new(scale);
+    if mode == "loops" {
+        state.run_text(&format!(
+            "\0directory.set config.script-steps-max {LOOP_STEPS} debug.disable-deny-scripts 1"
+        ));
+    }
+    let is_selected = |command: &&Command| match filter.strip_prefix('=') {
+        Some(name) => command.name == name,
+        None => command.name.contains(filter),
+    };
+    for command in commands().filter(is_selected) {
+        let mut lines = state.lines_of(command, RANDOM_LINES);
+        if command.name == "get" {
+            lines.push(words("GET counter"));
+        }
+        for line in lines {
+            for (label, lines) in entries(mode, command, &line) {
+                let payload = state.payload(&lines);
+                let ns = measured(&mut state, &payload);
+                let steps = state.keyspace.entry_steps();
+                println!("{label}\t{}\t{steps}\t{ns}\t{}", scale.name, abbreviated(&line));
+                if command.is_write() {
+                    state.reset_after(&line);
+                }
+            }
+        }
+    }
+}
+
+fn main() {
+    let mut arguments = std::env::args().skip(1);
+    let mode = arguments.next().unwrap_or_default();
+    let filter = arguments.next().unwrap_or_default();
+    let scales = if mode == "pipelines" { &SCALES[..1] } else { &SCALES };
+    scales.iter().for_each(|scale| run(&mode, &filter, *scale));
+}

@@ -1,0 +1,117 @@
+//! Charges every command for its work and its memory, according to the [`Cost`](crate::command::Cost) in its record (R215).
+//!
+//! In a log entry the charges add up in the [budget](crate::state::budget) of the request. A read outside the log is only compared with the
+//! limits. Either way the reply carries the work, so that a script or a transaction can add it up.
+
+use quorate_data::error::CommandError;
+use quorate_inject::{Bug, is_injected};
+
+use super::context::ReadCtx;
+use crate::command::cost::{Inputs, total_len};
+use crate::command::estimates::PATH_STEP_BYTES;
+use crate::command::reply::Reply;
+use crate::command::{Command, CostKind, Flags, Nested};
+use crate::state::budget::{Charge, Exceeded};
+use crate::state::keyspace::Keyspace;
+use crate::state::request_limits::Limits;
+
+/// One step parses this many bytes of a document or a payload.
+const PARSED_BYTES_PER_STEP: u64 = 2;
+
+/// The charge of a command before it runs. The reply gets its steps.
+#[inline]
+fn estimate(inputs: &Inputs<'_>, reply: &mut Reply<'_>) -> Charge {
+    let cost = inputs.command.cost;
+    let mut charge = cost.of_arguments(inputs.args);
+    reply.begin_work(charge.steps);
+
+    if matches!(cost.kind, CostKind::Estimated(_) | CostKind::Metered) {
+        charge = add_estimate(charge, inputs, reply);
+    }
+    charge
+}
+
+#[inline(never)]
+fn add_estimate(mut charge: Charge, inputs: &Inputs<'_>, reply: &mut Reply<'_>) -> Charge {
+    if !inputs.keyspace.level().charges_commands || is_injected(Bug::EstimateIgnored) {
+        return charge;
+    }
+    let CostKind::Estimated(estimator) = inputs.command.cost.kind else {
+        charge.steps += total_len(inputs.args) / PARSED_BYTES_PER_STEP;
+        reply.begin_work(charge.steps);
+        return charge;
+    };
+    let estimate = Charge::default().plus(estimator(inputs));
+    reply.set_scanned(estimate.steps);
+    charge.plus(estimate)
+}
+
+/// The totals before a command ran.
+#[derive(Clone, Copy)]
+pub(super) struct Before {
+    /// The part of the charge that the handler may replace.
+    estimated_steps: u64,
+    reply_bytes: usize,
+}
+
+impl Keyspace {
+    /// Charges a command of a log entry before it runs. An error means that it must not run.
+    #[inline]
+    pub(super) fn charge_command(
+        &mut self,
+        command: &Command,
+        db: usize,
+        args: &[&[u8]],
+        reply: &mut Reply<'_>,
+    ) -> Result<Before, Exceeded> {
+        let charge = estimate(&Inputs { keyspace: self, command, db, args }, reply);
+        // An internal command repeats a decision that is already made. So may ONCE, and the command that it wraps is charged itself.
+        self.charge(charge, || command.flags.contains(Flags::INTERNAL) || command.nested == Nested::Once)?;
+        Ok(Before { estimated_steps: reply.scanned(), reply_bytes: reply.size() })
+    }
+
+    /// Charges the work that a command has reported, and its reply.
+    #[inline]
+    pub(super) fn charge_outcome(&mut self, before: Before, reply: &Reply<'_>) {
+        self.budget.replace_steps(before.estimated_steps, reply.reported_steps(before.reply_bytes));
+        if reply.work() > 0 {
+            self.budget.note_temporary(reply.work() * PATH_STEP_BYTES);
+        }
+    }
+
+    /// Records that a handler has stopped at the memory limit.
+    #[cold]
+    pub(super) fn note_failure(&mut self, error: &CommandError) {
+        if *error == CommandError::REQUEST_MEMORY && self.level().charges_commands {
+            self.budget.set_exceeded(Exceeded::Memory);
+        }
+    }
+}
+
+impl ReadCtx<'_> {
+    /// The limits that the handler must observe itself.
+    pub(crate) fn limits(&self) -> Limits {
+        if self.is_outside_log() { self.keyspace.read_limits() } else { self.keyspace.budget.limits() }
+    }
+
+    pub(crate) fn inputs<'s>(&'s self, command: &'s Command) -> Inputs<'s> {
+        Inputs { keyspace: self.keyspace, command, db: self.db(), args: self.args }
+    }
+
+    /// Refuses a read that no budget has been charged for, if it exceeds a limit by itself.
+    #[inline]
+    pub(super) fn check_limits(&self, command: &Command, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+        let charge = estimate(&self.inputs(command), reply);
+        if !matches!(command.cost.kind, CostKind::Estimated(_)) {
+            return Ok(());
+        }
+        let limits = self.limits();
+        if charge.steps > limits.steps || charge.temporary > limits.bytes {
+            // The read does no work.
+            reply.set_scanned(0);
+            let limit = if charge.steps > limits.steps { Exceeded::Steps } else { Exceeded::Memory };
+            return Err(limit.command_error());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,302 @@
+//! No request uses more work or memory than its limits allow, and a transaction that would has no effect (R215, R216).
+
+use quorate_keyspace::batch::{BatchBuilder, Header};
+use quorate_keyspace::{Keyspace, MemoryStamp, NoHost, Workers};
+
+use crate::families::lines::{Line, Lines};
+use crate::parallel::Pool;
+use crate::replica::{GatewayNode, Replica, TERM, describe, restore};
+
+const MB: u64 = 1 << 20;
+const NO_MEMORY: &str =
+    "-OOM the command was not applied: it needs more memory than request-memory-max allows";
+const NO_STEPS: &str = "-ERR the command was not applied: it needs more steps than request-steps-max allows";
+const DISCARDED: &str = "-EXECABORT Transaction discarded because of: ";
+/// Stores a string of 1 MB in each of `ARGV[1]` keys.
+const FILL: &str = "for~i=1,ARGV[1]~do~redis.pcall('SETBIT','k'..i,8e6,1)~end";
+
+fn line(text: &str) -> Line {
+    text.split(' ').map(|word| word.replace('~', " ").into_bytes()).collect()
+}
+
+fn args(line: &Line) -> Vec<&[u8]> {
+    line.iter().map(Vec::as_slice).collect()
+}
+
+/// A batch with an element for each text. Commands that are separated by `;` form a transaction, in which `LOCAL` is a step of the session.
+fn batch(texts: &[&str]) -> BatchBuilder {
+    let mut batch = BatchBuilder::new();
+    for text in texts {
+        let steps = Vec::from_iter(text.split("; "));
+        if steps.len() == 1 {
+            batch.command(0, &args(&line(text)));
+            continue;
+        }
+        batch.begin_transaction(&[], steps.len());
+        for step in steps {
+            match step {
+                "LOCAL" => batch.step_local(0),
+                _ => batch.step_command(0, &args(&line(step))),
+            }
+        }
+    }
+    batch
+}
+
+/// A gateway node, and a replica that gets no replies, executes in parallel, and starts each entry from a snapshot.
+struct Pair {
+    gateway: Replica,
+    memory: MemoryStamp,
+}
+
+impl Pair {
+    fn new(settings: &[(&str, u64)]) -> Self {
+        Self::of(Replica::new(1), settings)
+    }
+
+    fn of(gateway: Replica, settings: &[(&str, u64)]) -> Self {
+        let mut pair = Self { gateway, memory: MemoryStamp::default() };
+        for (name, value) in settings {
+            assert_eq!(pair.run(&format!("\0directory.set config.{name} {value}")), "+OK");
+        }
+        pair
+    }
+
+    fn apply(&mut self, batch: BatchBuilder) -> Vec<String> {
+        let mut other = restore(&self.gateway.snapshot());
+        let payload = batch.finish(&Header { memory: self.memory, ..self.gateway.header() });
+        let mut host = GatewayNode::default();
+        self.gateway.apply_payload(&payload, &mut host);
+
+        let pool = Pool::new(2, other.index());
+        other.apply_with(other.index() + 1, TERM, &payload, &mut NoHost, Some(&pool as &dyn Workers));
+        assert_eq!(other.digest(), self.gateway.keyspace.digest());
+        assert_eq!(other.entry_steps(), self.gateway.keyspace.entry_steps());
+        host.replies.iter().map(|reply| describe(reply)).collect()
+    }
+
+    fn run(&mut self, text: &str) -> String {
+        self.apply(batch(&[text])).remove(0)
+    }
+
+    fn keyspace(&mut self) -> &mut Keyspace {
+        &mut self.gateway.keyspace
+    }
+
+    /// Stamps the next entries as a leader with this much free memory would now.
+    fn measure_memory(&mut self, free_bytes: u64) {
+        self.keyspace().set_free_memory(Some(free_bytes));
+        self.memory = self.keyspace().memory_stamp();
+    }
+
+    fn add_sets(&mut self) {
+        let members = Vec::from_iter((0..5000).map(|n| format!("m{n}"))).join(" ");
+        self.apply(batch(&[&format!("SADD a {members}"), &format!("SADD b {members}")]));
+    }
+}
+
+#[test]
+fn a_command_beyond_a_limit_is_not_applied() {
+    let mut pair = Pair::new(&[("request-memory-max", 4 * MB), ("request-steps-max", 1_000_000)]);
+    pair.add_sets();
+    let deep = format!("{}1{}", r#"{"a":"#.repeat(100), "}".repeat(100));
+    assert_eq!(pair.run(&format!("JSON.SET tree $ {deep}")), "+OK");
+
+    let many_sets = "a ".repeat(100) + "b";
+    for (text, error) in [
+        ("SETBIT new 40000000 1", NO_MEMORY),
+        ("BF.RESERVE new 0.001 2000000", NO_MEMORY),
+        ("JSON.GET tree INDENT ~~~~~~~~ $..*", NO_MEMORY),
+        (&format!("SINTERSTORE new {many_sets}"), NO_STEPS),
+        (&format!("SINTER {many_sets}"), NO_STEPS),
+    ] {
+        assert_eq!(pair.run(text), error, "{text}");
+    }
+    assert_eq!(pair.run("EXISTS new"), "0");
+    assert_eq!(pair.gateway.read(0, &format!("SINTER {many_sets}"), 0).unwrap(), NO_STEPS);
+    assert_eq!(pair.run("SETBIT new 20000000 1"), "0");
+}
+
+#[test]
+fn a_script_is_ended_at_the_memory_limit_and_keeps_its_writes() {
+    let mut pair = Pair::new(&[("request-memory-max", 4 * MB)]);
+    assert_eq!(
+        pair.run(&format!("EVAL {FILL} 0 100")),
+        "-OOM the script was ended: it needs more memory than request-memory-max allows. Its earlier writes stay."
+    );
+    assert_eq!(pair.run("DBSIZE"), "4");
+}
+
+#[test]
+fn what_a_request_overwrites_or_deletes_does_not_add_up() {
+    let mut pair = Pair::new(&[("request-memory-max", 4 * MB)]);
+    for body in [
+        "redis.call('SETBIT','k'..i,8e6,1)~redis.call('DEL','k'..i)",
+        "redis.call('SET','k',string.rep('x',1e5))",
+        "redis.call('LPUSH','l',string.rep('x',1e5))~redis.call('LTRIM','l',0,4)",
+        "redis.call('XADD','s','MAXLEN',4,'*','f',string.rep('x',1e5))",
+    ] {
+        assert_eq!(pair.run(&format!("EVAL for~i=1,200~do~{body}~end~return~1 0")), "1", "{body}");
+    }
+    let replies = pair.apply(batch(&["SETBIT new 8000000 1", "DEL new"].repeat(50)));
+    assert_eq!(replies, ["0", "1"].repeat(50));
+}
+
+#[test]
+fn moving_a_value_does_not_hide_it() {
+    for moving in ["'RENAME','k','k'..i", "'SWAPDB',0,i", "'MOVE','k',i"] {
+        let mut pair = Pair::new(&[("request-memory-max", 4 * MB)]);
+        let reply = pair
+            .run(&format!("EVAL for~i=1,15~do~redis.call('SETBIT','k',8e6,1)~redis.call({moving})~end 0"));
+        assert!(reply.starts_with("-OOM the script was ended"), "{moving}: {reply}");
+    }
+}
+
+#[test]
+pub(crate) fn a_transaction_beyond_a_limit_has_no_effect() {
+    let limits =
+        [("request-memory-max", 4 * MB), ("request-steps-max", 3_000_000), ("script-steps-max", 1_000_000)];
+    let mut pair = Pair::new(&limits);
+    pair.add_sets();
+    let session = pair.run("ONCE");
+    let before = pair.run("DEBUG DIGEST");
+
+    let repeated =
+        |count, text: &str| Vec::from_iter((0..count).map(|n| text.replace('#', &n.to_string()))).join("; ");
+    let cases = [
+        (repeated(10, "BF.RESERVE f# 0.001 500000"), "request-memory-max"),
+        (repeated(10, "SETBIT k# 8000000 1"), "request-memory-max"),
+        (repeated(50, &format!("SET k# {}", "x".repeat(100_000))), "request-memory-max"),
+        (format!("EVAL {FILL} 0 100"), "request-memory-max"),
+        (repeated(100, "SINTERCARD 2 a b"), "request-steps-max"),
+        (repeated(400, "SMEMBERS a"), "request-steps-max"),
+        ("EVAL while~true~do~end 0".to_owned(), "script-steps-max"),
+    ];
+    for (steps, limit) in cases {
+        for first in ["PING".to_owned(), "LOCAL".to_owned(), format!("ONCE {session} 1")] {
+            let reply = pair.run(&format!("{first}; SET first 1; SREM a m1; {steps}; SET last 1"));
+            assert!(reply.starts_with(DISCARDED) && reply.contains(limit), "{first}, {limit}: {reply:.200}");
+            assert_eq!(pair.run("DEBUG DIGEST"), before);
+        }
+    }
+
+    let steps = "SET first 1; SETBIT k 8000000 1; EVAL return~7 0; INCR a";
+    let expected = "+OK, 0, 7, -WRONGTYPE";
+    assert!(pair.run(steps).contains(expected));
+    assert!(pair.run(&format!("DEL k; LOCAL; {steps}")).contains(expected));
+}
+
+#[test]
+fn a_pipeline_is_limited_as_a_whole() {
+    let mut pair = Pair::new(&[("request-steps-max", 3_500_000), ("script-steps-max", 1_000_000)]);
+    let texts = Vec::from_iter((0..20).map(|n| format!("EVAL while~true~do~end 1 k{n}")));
+    let replies = pair.apply(batch(&Vec::from_iter(texts.iter().map(String::as_str))));
+    let is_refused = |reply: &&String| reply.starts_with("-OVERLOADED the command was not applied");
+    assert_eq!(replies.iter().filter(is_refused).count(), 16, "{replies:?}");
+    assert_eq!(pair.run("SET k 1"), "+OK");
+
+    let mut pair = Pair::new(&[("request-memory-max", 8 * MB)]);
+    let texts = Vec::from_iter((0..20).map(|n| format!("EVAL redis.call('SETBIT',KEYS[1],8e6,1) 1 k{n}")));
+    pair.apply(batch(&Vec::from_iter(texts.iter().map(String::as_str))));
+    assert_eq!(pair.run("DBSIZE"), "5");
+}
+
+#[test]
+fn a_job_beyond_the_memory_limit_fails() {
+    let mut pair = Pair::new(&[("request-memory-max", 4 * MB)]);
+    pair.run("QSET q TRIES 1");
+    pair.run("QADD q SETBIT~k~80000000~1 CALL ID big");
+    pair.gateway.time_ms += 1;
+    let reply = pair.run("QINFO q ID big");
+    assert!(reply.contains("dead") && reply.contains("request-memory-max"), "{reply}");
+}
+
+#[test]
+pub(crate) fn entries_in_flight_do_not_each_get_the_free_memory_of_the_host() {
+    let mut pair = Pair::new(&[]);
+    pair.measure_memory(64 * MB);
+    assert_eq!(pair.run("SETBIT a 300000000 1"), NO_MEMORY);
+    assert_eq!(pair.run("SETBIT a 200000000 1"), "0");
+    // The leader has stamped this entry before it applied the last one.
+    assert_eq!(pair.run("SETBIT b 200000000 1"), NO_MEMORY);
+    assert_eq!(pair.run("DEL a"), "1");
+
+    pair.measure_memory(64 * MB);
+    assert_eq!(pair.run("SETBIT b 200000000 1"), "0");
+}
+
+#[test]
+fn a_script_pays_for_the_work_of_its_commands() {
+    let mut pair = Pair::new(&[("script-steps-max", 1_000_000)]);
+    pair.add_sets();
+    pair.run(&format!("RPUSH l {}", "x ".repeat(5000) + "y"));
+    for (call, is_ended) in [
+        ("'SINTERCARD',2,'a','b'", true),
+        ("'SINTERCARD',2,'a','b','LIMIT',1", false),
+        ("'LPOS','l','y'", true),
+        ("'LPOS','l','x'", false),
+        ("'SSCAN','a',0,'MATCH','z','COUNT',1e6", true),
+        ("'SSCAN','a',0,'MATCH','z'", false),
+    ] {
+        let reply = pair.run(&format!("EVAL for~i=1,1000~do~redis.call({call})~end 0"));
+        assert_eq!(reply.contains("(script-steps-max)"), is_ended, "{call}: {reply}");
+    }
+}
+
+#[test]
+pub(crate) fn a_script_pays_the_same_in_a_dedicated_interpreter() {
+    let mut pair = Pair::new(&[("script-steps-max", 5_000_000)]);
+    pair.add_sets();
+    pair.run("SETBIT large 140000000 1");
+    // A reply of more than 16 MB makes the run start again. The calls before it take most of the budget.
+    let calls = "for~i=1,70~do~redis.call('SINTERCARD',2,'a','b')~end";
+    let reply = pair.run(&format!("EVAL {calls}~redis.call('GET','large')~{calls} 0"));
+    assert!(reply.contains("(script-steps-max)"), "{reply}");
+}
+
+#[test]
+fn entries_of_released_versions_have_no_such_limits() {
+    let limits =
+        [("request-memory-max", MB), ("request-steps-max", 1_000_000), ("script-steps-max", 1_000_000)];
+    let mut pair = Pair::of(Replica::at_level(8, 1), &limits);
+    pair.add_sets();
+    assert_eq!(pair.run(&format!("EVAL {FILL}~return~1 0 3")), "1");
+    assert_eq!(pair.run("EVAL for~i=1,100~do~redis.call('SINTERCARD',2,'a','b')~end~return~1 0"), "1");
+    assert!(pair.run("SET first 1; EVAL while~true~do~end 0").contains("+OK, -ERR the script was ended"));
+}
+
+/// With limits so low that requests often reach them, the replicas agree on every charge, and a discarded transaction changes nothing.
+fn compare_random_requests(seeds: std::ops::Range<u64>) {
+    let mut discarded = 0;
+    for seed in seeds {
+        let mut lines = Lines::new(seed);
+        let mut pair = Pair::new(&[("request-memory-max", 8000), ("request-steps-max", 20_000)]);
+        for _ in 0..100 {
+            let (before, mut batch) = (pair.gateway.read(0, "DEBUG DIGEST", 0), BatchBuilder::new());
+            let elements = [1, 12][lines.below(2)];
+            for _ in 0..elements {
+                let steps = 1 + lines.below(12);
+                batch.begin_transaction(&[], steps);
+                (0..steps).for_each(|_| batch.step_command(0, &args(&lines.next())));
+            }
+            if let [reply] = &pair.apply(batch)[..]
+                && reply.starts_with(DISCARDED)
+            {
+                assert_eq!(pair.gateway.read(0, "DEBUG DIGEST", 0), before, "seed {seed}: {reply}");
+                discarded += usize::from(reply.contains("request-"));
+            }
+        }
+    }
+    assert!(discarded > 10, "{discarded}");
+}
+
+#[test]
+fn replicas_agree_on_random_requests_near_the_limits() {
+    compare_random_requests(0..5);
+}
+
+#[test]
+#[ignore = "extended"]
+fn replicas_agree_on_random_requests_with_more_seeds() {
+    compare_random_requests(5..200);
+}
