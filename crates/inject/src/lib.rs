@@ -708,8 +708,10 @@ ProxyRepeatsWrites,
     IndexSurvivesReplacement,
     /// A changed document keeps the postings of its old tags.
     IndexKeepsOldPostings,
-    /// A search index panics at a key that ends with `panic`.
+    /// A search index panics at a key that ends with `panic`, the reading of a document at a field `panic`, and a query at that key.
     IndexPanics,
+    /// Search indexes keep growing while the node lacks memory.
+    IndexOutgrowsMemory,
     /// A flush keeps the definitions of search indexes.
     FlushKeepsIndexes,
     /// `FT.DROPINDEX DD` deletes only its first batch of keys.

@@ -8,12 +8,43 @@ use crate::Statistics;
 /// The most open cursors of a node.
 pub const CURSORS_MAX: usize = 128;
 
-/// Encodes the reply. `progress` is the finished fraction of a running backfill.
+/// How far a node has built an index.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Build {
+    /// Searches can use it.
+    Complete,
+    /// With the finished fraction of the backfill.
+    Running(f64),
+    /// The node lacks memory. With the finished fraction of the backfill.
+    Paused(f64),
+    /// The node builds no indexes.
+    Disabled,
+}
+
+impl Build {
+    /// The finished fraction, unless the index is complete.
+    #[must_use]
+    pub fn progress(self) -> Option<f64> {
+        match self {
+            Self::Complete => None,
+            Self::Running(fraction) | Self::Paused(fraction) => Some(fraction),
+            Self::Disabled => Some(0.0),
+        }
+    }
+
+    /// Whether the node will go on building.
+    #[must_use]
+    pub fn is_pending(self) -> bool {
+        matches!(self, Self::Running(_) | Self::Paused(_))
+    }
+}
+
+/// Encodes the reply.
 #[must_use]
 pub fn reply(
     definition: &Definition,
     statistics: &Statistics,
-    progress: Option<f64>,
+    build: Build,
     index_cursors: usize,
     node_cursors: usize,
     protocol: Protocol,
@@ -51,9 +82,9 @@ pub fn reply(
         ("offsets_per_term_avg", Value::Double(0.0)),
         ("offset_bits_per_record_avg", Value::Double(0.0)),
         ("hash_indexing_failures", integer(statistics.failures)),
-        ("indexing", integer(progress.is_some().into())),
+        ("indexing", integer(build.is_pending().into())),
         // Clients wait until this is 1.
-        ("percent_indexed", Value::Double(progress.map_or(1.0, |fraction| fraction.min(0.99)))),
+        ("percent_indexed", Value::Double(build.progress().map_or(1.0, |fraction| fraction.min(0.99)))),
         (
             "gc_stats",
             map(["bytes_collected", "total_ms_run", "total_cycles"].map(|name| (name, Value::Double(0.0)))),
@@ -64,7 +95,7 @@ pub fn reply(
     entries.extend([
         ("total_index_memory_sz_mb", mebibytes(memory_bytes)),
         ("vectors_waiting", integer(statistics.vectors_waiting)),
-        ("Index Errors", failures(statistics)),
+        ("Index Errors", failures(statistics, build)),
     ]);
     let mut out = Vec::new();
     map(entries).encode(&mut out, protocol);
@@ -128,16 +159,23 @@ fn flags(field: &Field) -> impl Iterator<Item = Value> {
     flags.into_iter().filter(|(_, is_set)| *is_set).map(|(name, _)| text(name))
 }
 
-fn failures(statistics: &Statistics) -> Value {
+fn failures(statistics: &Statistics, build: Build) -> Value {
     let (key, error) = match &statistics.last_failure {
         Some((key, error)) => (text(key), text(error.text().trim_start_matches("ERR "))),
         None => (text("N/A"), text("N/A")),
     };
-    map([
+    let mut entries = vec![
         ("indexing failures", integer(statistics.failures)),
         ("last indexing error", error),
         ("last indexing error key", key),
-    ])
+    ];
+
+    match build {
+        Build::Paused(_) => entries.push(("background indexing status", text("OOM failure"))),
+        Build::Disabled => entries.push(("background indexing status", text("disabled"))),
+        Build::Complete | Build::Running(_) => {}
+    }
+    map(entries)
 }
 
 fn map(entries: impl IntoIterator<Item = (&'static str, Value)>) -> Value {

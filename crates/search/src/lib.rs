@@ -8,7 +8,9 @@
 //! |---|---|
 //! | [`budget`] | long work in steps |
 //! | [`text`], [`geo`], [`vector`] | words, points and vectors; exact and approximate vector search |
+//! | `panics` | a panic that concerns one word, document or query |
 //! | `record`, `schema` | a document, and the values of its fields |
+//! | `document_size`, `admission` | which documents an index leaves out |
 //! | [`arguments`], [`query`] | the query language |
 //! | [`mod@reference`] | the plain evaluator, with which the checkers compare an index |
 //! | `index` | the data structures, and the evaluation of a query on them |
@@ -17,12 +19,15 @@
 //! | `search` | a command from its arguments to its reply |
 //! | `transient` | the memory that queries hold |
 
+mod admission;
 pub mod aggregate;
 pub mod arguments;
 pub mod budget;
+mod document_size;
 pub mod geo;
 mod index;
 pub mod info;
+mod panics;
 pub mod query;
 mod queue;
 mod record;
@@ -39,7 +44,8 @@ pub use quorate_data::index_definition::Definition;
 
 pub use self::aggregate::Cursor;
 pub use self::budget::Budget;
-pub use self::index::Statistics;
+pub use self::index::{LeftOut, Statistics};
+pub use self::panics::is_panic_expected;
 pub use self::query::{Hit, Hits, Selection};
 pub use self::queue::{Index, Search, Step};
 pub use self::record::Record;

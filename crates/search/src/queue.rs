@@ -6,6 +6,7 @@ use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
+use std::task::Poll;
 
 use quorate_data::encodings::EncodingRules;
 use quorate_data::small_bytes::SmallBytes;
@@ -13,12 +14,13 @@ use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 use quorate_memory::owned_bytes;
 
+use crate::admission::KEY_BYTES_MAX;
 use crate::aggregate::Garbage;
 use crate::budget::{self, Budget};
-use crate::index::{Contents, Statistics, free_value, value_bytes};
+use crate::index::{Activity, Contents, LeftOut, Statistics, free_value, value_bytes};
 use crate::schema::Schema;
 use crate::vector::Graphs;
-use crate::{CommandError, Definition, Held, Result, TransientMemory};
+use crate::{CommandError, Definition, Held, Result, TransientMemory, panics};
 
 /// This many updates leave the queue together, or fewer that add this many bytes.
 const BATCH_UPDATES: usize = 128;
@@ -28,6 +30,9 @@ const UPDATE_BYTES: usize = 192;
 
 const FAILED: CommandError = CommandError::fixed(
     "LOADING the index has failed on this node and will be rebuilt. The keys are not affected, and the server's log has the details",
+);
+const QUERY_PANICKED: CommandError = CommandError::fixed(
+    "ERR internal error: the query was stopped. The keys and the index are not affected, and the server's log has the details",
 );
 
 type Work<T> = Pin<Box<dyn Future<Output = T>>>;
@@ -45,6 +50,8 @@ struct Load {
     updates: usize,
     retained_bytes: usize,
     added_bytes: usize,
+    /// The memory of the updates themselves, except for removals.
+    own_bytes: usize,
 }
 
 impl Load {
@@ -52,12 +59,14 @@ impl Load {
         self.updates += other.updates;
         self.retained_bytes += other.retained_bytes;
         self.added_bytes += other.added_bytes;
+        self.own_bytes += other.own_bytes;
     }
 
     fn subtract(&mut self, other: Self) {
         self.updates -= other.updates;
         self.retained_bytes -= other.retained_bytes;
         self.added_bytes -= other.added_bytes;
+        self.own_bytes -= other.own_bytes;
     }
 }
 
@@ -76,6 +85,22 @@ fn take_batch(updates: &mut Updates, next_hash: &mut u64) -> Vec<((u64, SmallByt
         }
     }
     batch
+}
+
+/// Applies a batch, or a part of it if the index is abandoned meanwhile. The contents can then only be freed.
+async fn apply(batch: Vec<((u64, SmallBytes), Update)>, contents: &mut Contents) {
+    let activity = contents.activity.clone();
+    let budget = Budget::default();
+    let mut updating = pin!(async {
+        for ((hash, key), update) in batch {
+            activity.current_key.set(Some(key.clone()));
+            contents.update(hash, key, update.value, &budget).await;
+        }
+        activity.current_key.set(None);
+    });
+
+    poll_fn(|cx| if activity.is_abandoned.get() { Poll::Ready(()) } else { updating.as_mut().poll(cx) })
+        .await;
 }
 
 enum Item {
@@ -107,6 +132,7 @@ enum State {
 struct Queue {
     items: VecDeque<Item>,
     state: State,
+    activity: Rc<Activity>,
     /// The updates in `items`, and those of the current work.
     queued: Load,
     in_progress: Load,
@@ -121,6 +147,8 @@ struct Queue {
     is_complete: bool,
     is_closed: bool,
     has_failed: bool,
+    /// The error of all queries after [`Index::abandon`].
+    abandoned_with: Option<CommandError>,
 }
 
 /// A handle of one index on one node.
@@ -188,12 +216,14 @@ impl Index {
         memory: TransientMemory,
     ) -> Self {
         let schema = Rc::new(Schema::new(definition, rules));
-        let state = State::Idle(Rc::new(Contents::new(db, schema.clone(), graphs, memory.clone())));
+        let contents = Contents::new(db, schema.clone(), graphs, memory.clone());
+        let activity = contents.activity.clone();
+        let state = State::Idle(Rc::new(contents));
         Self {
             schema,
             garbage: Garbage::default(),
             memory,
-            queue: Rc::new(RefCell::new(Queue { state, ..Queue::default() })),
+            queue: Rc::new(RefCell::new(Queue { state, activity, ..Queue::default() })),
         }
     }
 
@@ -201,6 +231,19 @@ impl Index {
     #[must_use]
     pub fn schema(&self) -> &Rc<Schema> {
         &self.schema
+    }
+
+    /// Sets `search-document-max`. Returns false if that could affect a document which the index has seen. It must then be rebuilt.
+    #[must_use]
+    pub fn set_document_max(&self, bytes: usize) -> bool {
+        self.schema.size_limit.change(bytes)
+    }
+
+    /// The memory of a queued document that an index shares with no other: its key, and its value if that is a small hash.
+    #[must_use]
+    #[expect(clippy::disallowed_methods, reason = "indexes are node-local")]
+    pub fn copied_bytes(key: &[u8], value: &Value) -> usize {
+        key.len().min(KEY_BYTES_MAX + 1) + owned_bytes(value)
     }
 
     /// Queues the current value of a key that the definition covers. `hash` is [that of the key](EncodingRules::hash).
@@ -211,6 +254,8 @@ impl Index {
     /// Like [`Self::update`], for a key whose last value shared `old_bytes` with the keyspace.
     #[expect(clippy::disallowed_methods, reason = "indexes are node-local")]
     pub fn replace(&self, hash: u64, key: &[u8], value: Option<&Value>, mut old_bytes: usize) {
+        // A key that is too long is left out. Its start and its hash suffice to count it.
+        let key = &key[..key.len().min(KEY_BYTES_MAX + 1)];
         let (queue, value) =
             (&mut *self.queue.borrow_mut(), value.filter(|value| self.schema.accepts(value)));
         let has_left = |item: &Item| matches!(item, Item::Query(..)) && !item.is_live_query();
@@ -250,6 +295,7 @@ impl Index {
             updates: 1,
             retained_bytes: UPDATE_BYTES + place.1.heap_bytes() + freed_bytes,
             added_bytes: new_bytes.saturating_sub(old_bytes),
+            own_bytes: value.map_or(0, |value| UPDATE_BYTES + place.1.heap_bytes() + owned_bytes(value)),
         };
         queue.queued.add(load);
         updates.insert(place, Update { value: value.cloned(), old_bytes, load });
@@ -293,7 +339,37 @@ impl Index {
         queue.queued.retained_bytes + queue.in_progress.retained_bytes + queue.closed_bytes
     }
 
-    /// Whether a step has panicked. All queries then fail, and the index must be closed.
+    /// An estimate of the memory of the contents and the queue. Unlike the statistics, it follows each step.
+    #[must_use]
+    pub fn memory_bytes(&self) -> usize {
+        let queue = self.queue.borrow();
+        queue.activity.memory_bytes() + queue.queued.own_bytes + queue.in_progress.own_bytes
+    }
+
+    /// The first few documents that a limit or a panic has kept out since the last call.
+    #[must_use]
+    pub fn take_left_out(&self) -> Vec<LeftOut> {
+        self.queue.borrow().activity.take_left_out()
+    }
+
+    /// After a failure: the key whose update has panicked.
+    #[must_use]
+    pub fn take_failed_key(&self) -> Option<Vec<u8>> {
+        self.queue.borrow().activity.current_key.take().map(|key| key.as_bytes().to_vec())
+    }
+
+    /// Ends all updates at once, and fails the queries that still need the index. It must then be closed.
+    pub fn abandon(&self, error: CommandError) {
+        self.queue.borrow_mut().abandoned_with = Some(error);
+    }
+
+    /// The error of all queries, if the index is unusable.
+    fn failure(&self) -> Option<CommandError> {
+        let queue = self.queue.borrow();
+        if queue.has_failed { Some(FAILED) } else { queue.abandoned_with.clone() }
+    }
+
+    /// Whether an update has panicked. All queries then fail, and the index must be closed.
     #[must_use]
     pub fn has_failed(&self) -> bool {
         self.queue.borrow().has_failed
@@ -354,8 +430,12 @@ impl Index {
                 _ => unreachable!("a query starts when the index is idle"),
             };
             let budget = Budget::default();
-            let mut query = pin!(query(Turn { contents, _place: turn }, &budget));
-            output.set(Some(poll_fn(|cx| own.measure(|| query.as_mut().poll(cx))).await));
+            let query = pin!(query(Turn { contents, _place: turn }, &budget));
+
+            // A query only reads the index, so its panic concerns no other query.
+            let mut query = pin!(panics::catch(query));
+            let result = poll_fn(|cx| own.measure(|| query.as_mut().poll(cx))).await;
+            output.set(Some(result.unwrap_or(Err(QUERY_PANICKED))));
         });
         let (work, mut queue) = (Rc::new(RefCell::new(work)), self.queue.borrow_mut());
         if queue.is_closed {
@@ -369,6 +449,10 @@ impl Index {
 
 impl Queue {
     fn step(&mut self) -> bool {
+        let is_unused = self.is_closed && !self.items.iter().any(Item::is_live_query);
+        let is_abandoned = is_unused || self.abandoned_with.is_some();
+        self.activity.is_abandoned.set(is_abandoned);
+
         if let State::Busy(_) = self.state {
             // A panic drops the work.
             let State::Busy(mut work) = std::mem::take(&mut self.state) else { unreachable!() };
@@ -377,9 +461,10 @@ impl Queue {
                 .unwrap_or(State::Busy(work));
             return true;
         }
-        if self.is_closed && !self.items.iter().any(Item::is_live_query) {
-            return self.start_freeing();
+        if is_abandoned {
+            return is_unused && self.start_freeing();
         }
+
         self.skip_finished_queries();
         let State::Idle(contents) = &mut self.state else { return false };
         let Some(contents) = Rc::get_mut(contents) else { return false };
@@ -417,11 +502,7 @@ impl Queue {
         batch.iter().for_each(|(_, update)| self.in_progress.add(update.load));
         self.queued.subtract(self.in_progress);
         self.state = State::Busy(Box::pin(async move {
-            let (contents, budget) =
-                (Rc::get_mut(&mut shared).expect("no query is running"), Budget::default());
-            for ((hash, key), update) in batch {
-                contents.update(hash, key, update.value, &budget).await;
-            }
+            apply(batch, Rc::get_mut(&mut shared).expect("no query is running")).await;
             State::Idle(shared)
         }));
     }
@@ -462,6 +543,12 @@ impl Queue {
 }
 
 impl<T> Search<T> {
+    /// The memory that the query has allocated so far.
+    #[must_use]
+    pub fn held_bytes(&self) -> usize {
+        self.held.bytes()
+    }
+
     /// Does one step of the query, or of the updates before it.
     pub fn step(&mut self) -> Step<T> {
         if let Some(result) = self.result.take() {
@@ -470,11 +557,11 @@ impl<T> Search<T> {
         let run = || budget::step(self.work.borrow_mut().as_mut());
         if self.place.strong_count() == 0 {
             run();
-        } else if self.index.has_failed() {
-            return Step::Done(Err(FAILED));
+        } else if let Some(error) = self.index.failure() {
+            return Step::Done(Err(error));
         } else if self.has_started || self.index.queue.borrow_mut().has_reached(&self.place) {
             self.has_started = true;
-            self.index.guarded(run);
+            run();
         } else {
             return if self.index.step() { Step::Indexing } else { Step::Blocked };
         }
@@ -491,7 +578,7 @@ impl<T> Search<T> {
             Some(Item::Query(_, work)) => work.upgrade(),
             _ => None,
         };
-        self.index.guarded(|| budget::step(earlier.expect("a query blocks this one").borrow_mut().as_mut()));
+        budget::step(earlier.expect("a query blocks this one").borrow_mut().as_mut());
         Step::Indexing
     }
 

@@ -13,6 +13,8 @@ use std::rc::Rc;
 use quorate_data::index_definition::FieldKind;
 use smallvec::SmallVec;
 
+use crate::admission::Admission;
+use crate::budget::{self, Budget};
 use crate::query::{Condition, Direction, Distance, Order, Pattern, Phrase, Scorer, Term};
 use crate::{Hit, Hits, Record, Schema, Selection, SortKey, Values, vector};
 
@@ -84,8 +86,10 @@ impl<'a> Document<'a> {
             return None;
         }
         let mut document = Self { schema, record, values: Vec::new(), texts: Vec::new() };
-        for (field, definition) in schema.definition.fields.iter().enumerate() {
-            let values = schema.values(field, &record.value).ok()?;
+        let admitted =
+            budget::finish(Admission::new(schema, &Budget::default(), &|_| ()).decide(record, None)).ok()?;
+        for (field, values) in admitted.fields.into_iter().enumerate() {
+            let definition = &schema.definition.fields[field];
             if let (Values::Text(texts), &FieldKind::Text { weight, is_stemmed }) =
                 (&values, &definition.kind)
                 && definition.is_indexed

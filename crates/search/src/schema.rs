@@ -16,10 +16,11 @@ use smallvec::{SmallVec, smallvec};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::budget::DOCUMENT_UNITS;
+use crate::document_size::{DocumentSize, NUMBER_BYTES, SizeLimit, TERM_BYTES};
 use crate::geo::Point;
 use crate::text::{self, STOP_WORDS, lowercase};
-use crate::vector::Vector;
-use crate::{CommandError, Result};
+use crate::vector::{self, Vector};
+use crate::{CommandError, Result, panics};
 
 /// The most tags, numbers, points, texts and vectors of one document.
 pub(crate) const VALUES_MAX: usize = 1_000_000;
@@ -28,18 +29,28 @@ const VECTORS_MAX: usize = 65_536;
 /// The limit for the JSON path of a field. Every node evaluates it after each write, so its work must follow the size of the document.
 const PATH_STEPS: usize = 16_384;
 const PATH_STEPS_PER_BYTE: usize = 32;
+/// The most matches of a JSON path, including nulls. They take 16 bytes each, and a path may match a value many times.
+pub(crate) const MATCHES_MAX: usize = 1 << 21;
 /// A longer word is its own stem.
 const STEMMED_BYTES_MAX: usize = 128;
 
 pub(crate) const TOO_MANY_VALUES: CommandError =
     CommandError::fixed("ERR the document has more than 1000000 indexed values");
 const TOO_MANY_VECTORS: CommandError = CommandError::fixed("ERR the value has more than 65536 vectors");
-const TOO_MANY_STEPS: CommandError =
-    CommandError::fixed("ERR the JSON path needs too many steps for a document of this size");
+const TOO_MANY_STEPS: CommandError = CommandError::fixed(
+    "ERR the JSON path needs too many steps for a document of this size, or has too many matches",
+);
 const NOT_A_STRING: CommandError = CommandError::fixed("ERR the value is not a string");
 const NOT_A_NUMBER: CommandError = CommandError::fixed("ERR the value is not a number");
 const NOT_A_POINT: CommandError = CommandError::fixed("ERR the value is not a valid longitude,latitude");
 const NOT_A_VECTOR: CommandError = CommandError::fixed("ERR the value is not an array of numbers");
+
+/// Whether the error of a field comes from one of the fixed limits.
+pub(crate) fn is_limit(error: &CommandError) -> bool {
+    [TOO_MANY_VALUES, TOO_MANY_VECTORS, TOO_MANY_STEPS]
+        .iter()
+        .any(|limit| error.text().starts_with(limit.text()))
+}
 
 type Few<T> = SmallVec<[T; 1]>;
 
@@ -70,6 +81,18 @@ impl Values<'_> {
             Self::Points(points) => points.len(),
             Self::Vectors(vectors) => vectors.len(),
         }
+    }
+
+    /// An estimate of the memory that they do not share with the document.
+    pub(crate) fn heap_bytes(&self) -> usize {
+        let copied_bytes = match self {
+            Self::Tags(tags) => {
+                tags.iter().map(|tag| if let Cow::Owned(copy) = tag { copy.len() } else { 0 }).sum()
+            }
+            Self::Vectors(vectors) => vectors.iter().map(Vector::byte_len).sum(),
+            _ => 0,
+        };
+        copied_bytes + self.count() * size_of::<Cow<'_, [u8]>>()
     }
 }
 
@@ -144,6 +167,7 @@ pub struct Schema {
     pub definition: Arc<Definition>,
     /// The lookup of a hash field needs them.
     pub rules: EncodingRules,
+    pub(crate) size_limit: SizeLimit,
     stop_words: HashTable<Vec<u8>>,
     stemmer: Stemmer,
     /// The work since [`Self::take_units`].
@@ -168,6 +192,7 @@ impl Schema {
             stemmer: text::stemmer(definition.language.as_deref()),
             definition,
             rules,
+            size_limit: SizeLimit::default(),
             stop_words,
             units: Cell::new(0),
         }
@@ -183,18 +208,31 @@ impl Schema {
     }
 
     /// The matches of a path, without nulls.
-    fn find<'a>(&self, path: &[u8], document: &'a Document) -> Result<Few<Node<'a>>> {
-        let (mut parsing, mut steps) =
-            (Steps::default(), Steps::at_most(PATH_STEPS + PATH_STEPS_PER_BYTE * document.byte_len()));
+    fn find<'a>(
+        &self,
+        path: &[u8],
+        document: &'a Document,
+        size: &mut DocumentSize<'_>,
+    ) -> Result<Few<Node<'a>>> {
+        let mut parsing = Steps::default();
+        let mut steps = Steps::at_most(PATH_STEPS + PATH_STEPS_PER_BYTE * document.byte_len())
+            .with_matches_max(MATCHES_MAX);
         let before = steps.spent();
         let found = Path::parse_within(path, &mut parsing)?.find(document.root(), &mut steps);
-        self.add_units(path.len() + 4 * (parsing.spent() + steps.spent() - before));
+
+        // The steps count towards the size, which thus bounds the time of all paths together.
+        let spent = parsing.spent() + steps.spent() - before;
+        self.add_units(path.len() + 4 * spent);
+        size.add(spent)?;
+
         let mut nodes = found.map_err(|_| TOO_MANY_STEPS)?;
         nodes.retain(|node| node.kind() != Kind::Null);
+
         // Matches may contain each other.
         let bytes = nodes.iter().map(|node| node.byte_len()).sum();
         steps.charge_bytes(bytes).map_err(|_| TOO_MANY_STEPS)?;
         self.add_units(bytes / 4);
+        size.add(bytes)?;
         Ok(nodes)
     }
 
@@ -218,7 +256,9 @@ impl Schema {
     pub fn stem<'a>(&self, word: &'a [u8]) -> Cow<'a, [u8]> {
         let is_plain = word.len() <= STEMMED_BYTES_MAX && !word.iter().copied().any(text::is_separator);
         let text = is_plain.then(|| str::from_utf8(word).ok()).flatten();
-        match text.map(|text| self.stemmer.stem(text)) {
+
+        // The Greek stemmer panics at some words. They are their own stems too.
+        match text.and_then(|text| panics::catch_expected(|| self.stemmer.stem(text))) {
             Some(Cow::Owned(stem)) if !stem.is_empty() => stem.into_bytes().into(),
             _ => word.into(),
         }
@@ -235,32 +275,65 @@ impl Schema {
     /// # Errors
     /// If a value of an indexed field has the wrong type. The index then leaves the document out.
     pub fn values<'a>(&self, field: usize, value: &'a Value) -> Result<Values<'a>> {
+        self.values_within(field, value, &mut DocumentSize::default())
+    }
+
+    /// Like [`Self::values`], and adds the field to the size of its document, except for the words of a text.
+    pub(crate) fn values_within<'a>(
+        &self,
+        field: usize,
+        value: &'a Value,
+        size: &mut DocumentSize<'_>,
+    ) -> Result<Values<'a>> {
         let field = &self.definition.fields[field];
-        self.typed_values(field, value).or_else(|error| {
-            let error = format!("{} (field '{}')", error.text(), String::from_utf8_lossy(&field.name));
-            if field.is_indexed { Err(CommandError::new(error)) } else { Ok(Values::Missing) }
+        self.typed_values(field, value, size).or_else(|error| {
+            if !field.is_indexed && size.has_room(0) {
+                return Ok(Values::Missing);
+            }
+            Err(CommandError::new(format!(
+                "{} (field '{}')",
+                error.text(),
+                String::from_utf8_lossy(&field.name)
+            )))
         })
     }
 
-    fn typed_values<'a>(&self, field: &Field, value: &'a Value) -> Result<Values<'a>> {
+    fn typed_values<'a>(
+        &self,
+        field: &Field,
+        value: &'a Value,
+        size: &mut DocumentSize<'_>,
+    ) -> Result<Values<'a>> {
         if let (FieldKind::Vector(options), Value::Json(document)) = (&field.kind, value) {
-            return json_vectors(options, self.find(&field.identifier, document)?);
+            let nodes = self.find(&field.identifier, document, size)?;
+            return json_vectors(options, nodes, size);
         }
-        let Some(scalars) = self.scalars(&field.identifier, value)? else { return Ok(Values::Missing) };
+
+        let Some(scalars) = self.scalars(&field.identifier, value, size)? else { return Ok(Values::Missing) };
         let scalars = scalars.into_iter();
         Ok(match &field.kind {
             FieldKind::Text { .. } => Values::Text(scalars.map(Scalar::text).collect::<Result<_>>()?),
-            FieldKind::Numeric => Values::Numbers(scalars.map(Scalar::number).collect::<Result<_>>()?),
-            FieldKind::Geo => Values::Points(scalars.map(Scalar::point).collect::<Result<_>>()?),
-            FieldKind::Vector(options) => Values::Vectors(
-                scalars.map(|blob| Vector::from_blob(options, blob.text()?)).collect::<Result<_>>()?,
-            ),
+            FieldKind::Numeric => {
+                size.add(scalars.len() * NUMBER_BYTES)?;
+                Values::Numbers(scalars.map(Scalar::number).collect::<Result<_>>()?)
+            }
+            FieldKind::Geo => {
+                size.add(scalars.len() * NUMBER_BYTES)?;
+                Values::Points(scalars.map(Scalar::point).collect::<Result<_>>()?)
+            }
+            FieldKind::Vector(options) => {
+                size.add(scalars.len() * vector::indexed_bytes(options))?;
+                Values::Vectors(
+                    scalars.map(|blob| Vector::from_blob(options, blob.text()?)).collect::<Result<_>>()?,
+                )
+            }
             FieldKind::Tag { separator, is_case_sensitive } => {
                 let mut tags = Few::new();
                 for scalar in scalars {
                     let parts = scalar.tag()?.split(|byte| Some(*byte) == *separator);
                     let parts = parts.map(|tag| if separator.is_some() { tag.trim_ascii() } else { tag });
                     for tag in parts.filter(|tag| field.indexes_empty || !tag.is_empty()) {
+                        size.add(TERM_BYTES)?;
                         push(&mut tags, if *is_case_sensitive { tag.into() } else { lowercase(tag) })?;
                     }
                 }
@@ -270,14 +343,20 @@ impl Schema {
     }
 
     /// A hash field, or the matches of a path with arrays replaced by their elements. `None` if the field is missing.
-    fn scalars<'a>(&self, identifier: &[u8], value: &'a Value) -> Result<Option<Few<Scalar<'a>>>> {
+    fn scalars<'a>(
+        &self,
+        identifier: &[u8],
+        value: &'a Value,
+        size: &mut DocumentSize<'_>,
+    ) -> Result<Option<Few<Scalar<'a>>>> {
         let nodes = match value {
             Value::Hash(hash) => {
-                let found =
-                    hash.get(&self.rules, identifier).inspect(|bytes| self.add_units(bytes.len() / 4));
-                return Ok(found.map(|bytes| smallvec![Scalar::Bytes(bytes)]));
+                let Some(bytes) = hash.get(&self.rules, identifier) else { return Ok(None) };
+                size.add(bytes.len())?;
+                self.add_units(bytes.len() / 4);
+                return Ok(Some(smallvec![Scalar::Bytes(bytes)]));
             }
-            Value::Json(document) => self.find(identifier, document)?,
+            Value::Json(document) => self.find(identifier, document, size)?,
             _ => return Ok(None),
         };
         let mut scalars = Few::new();
@@ -292,7 +371,7 @@ impl Schema {
     }
 
     fn first_scalar<'a>(&self, identifier: &[u8], value: &'a Value) -> Option<Scalar<'a>> {
-        self.scalars(identifier, value).ok()??.first().copied()
+        self.scalars(identifier, value, &mut DocumentSize::default()).ok()??.first().copied()
     }
 
     /// The first value of a field. As in Redis, `SORTABLE` without `UNF` ignores case.
@@ -325,7 +404,11 @@ fn push<T>(values: &mut Few<T>, value: T) -> Result {
 }
 
 /// The matches are the elements of one vector, or vectors, or arrays of vectors.
-fn json_vectors<'v>(options: &VectorOptions, nodes: Few<Node<'_>>) -> Result<Values<'v>> {
+fn json_vectors<'v>(
+    options: &VectorOptions,
+    nodes: Few<Node<'_>>,
+    size: &mut DocumentSize<'_>,
+) -> Result<Values<'v>> {
     fn vector<'a>(options: &VectorOptions, elements: impl Iterator<Item = Node<'a>>) -> Result<Vector> {
         let numbers =
             elements.take(options.dimensions + 1).map(|node| Scalar::Json(node.kind()).number().ok());
@@ -334,6 +417,7 @@ fn json_vectors<'v>(options: &VectorOptions, nodes: Few<Node<'_>>) -> Result<Val
     match nodes.first() {
         None => return Ok(Values::Missing),
         Some(first) if !first.is_array() => {
+            size.add(vector::indexed_bytes(options))?;
             return Ok(Values::Vectors(vec![vector(options, nodes.into_iter())?]));
         }
         Some(_) => {}
@@ -341,7 +425,10 @@ fn json_vectors<'v>(options: &VectorOptions, nodes: Few<Node<'_>>) -> Result<Val
     let mut vectors = Few::new();
     let mut add = |node: Node<'_>| match node.is_array() {
         true if vectors.len() == VECTORS_MAX => Err(TOO_MANY_VECTORS),
-        true => push(&mut vectors, vector(options, node.items())?),
+        true => {
+            size.add(vector::indexed_bytes(options))?;
+            push(&mut vectors, vector(options, node.items())?)
+        }
         false => Err(NOT_A_VECTOR),
     };
     for node in nodes {

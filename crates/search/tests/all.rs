@@ -2,6 +2,7 @@
 
 mod aggregation;
 mod indexing;
+mod limits;
 mod model;
 mod queries;
 mod replies;

@@ -231,6 +231,9 @@ types:
   scrub-compare-interval: other
   scrub-interval: other
   scrub-rate: other
+  search-document-max: other
+  search-indexing: yes-no
+  search-memory-limit: other
   search-timeout: other
   segment-size: other
   sentinel-master-name: text

@@ -61,7 +61,7 @@ fn describe(index: &IndexStatus) -> Json {
         "last_failure": last_failure,
         "memory_bytes": statistics.memory_bytes,
         "vectors_waiting": statistics.vectors_waiting,
-        "progress": index.progress,
+        "progress": index.build.progress(),
         "backlog": index.backlog,
     })
 }

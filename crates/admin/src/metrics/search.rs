@@ -22,7 +22,7 @@ const OF_INDEXES: [(&str, &str, Figure, Combine); 6] = [
     ("search_index_documents", "Documents in a search index", |index| index.statistics.documents as f64, SUM),
     (
         "search_index_failures",
-        "Documents that a search index leaves out because a field has an invalid value",
+        "Documents that a search index leaves out because a field has an invalid value or a limit is exceeded",
         |index| index.statistics.failures as f64,
         SUM,
     ),
@@ -35,7 +35,7 @@ const OF_INDEXES: [(&str, &str, Figure, Combine); 6] = [
     (
         "search_index_backfill_ratio",
         "Progress of the backfill of a search index, from 0 to 1",
-        |index| index.progress.map_or(1.0, |done| done.min(0.99)),
+        |index| index.build.progress().map_or(1.0, |done| done.min(0.99)),
         f64::min,
     ),
     (

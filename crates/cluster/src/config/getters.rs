@@ -295,6 +295,12 @@ getters! {
     history_keep: Duration = "history-keep" seconds;
     /// The running time of a search query without TIMEOUT; 0 is no limit.
     search_timeout: Duration = "search-timeout" milliseconds;
+    /// The size of the largest document that a search index takes.
+    search_document_max: usize = "search-document-max" size;
+    /// The memory in use at which search indexes stop growing; 0 derives it from the host.
+    search_memory_limit: u64 = "search-memory-limit" bytes;
+    /// Whether this node builds search indexes.
+    search_indexing: bool = "search-indexing" |slot| slot.number() != 0;
     /// The region of this node; empty if it was not given.
     region: Arc<str> = "region" |slot| slot.text();
     /// The secret of active-active regions.

@@ -16,6 +16,9 @@ pub(super) const LOOKUP_UNITS: usize = 30;
 const TERM_BYTES: usize = 64;
 const SHARED_TERM_BYTES: usize = 192;
 const POSTING_BYTES: usize = 3;
+/// An estimate of the memory of a count above 1, and of the first node of their tree.
+const COUNT_BYTES: usize = 16;
+const COUNTS_BYTES: usize = 96;
 
 /// The documents of one term. Most terms have only one.
 pub(super) enum Postings {
@@ -77,7 +80,11 @@ impl Postings {
     }
 
     fn bytes(&self) -> usize {
-        if matches!(self, Self::One { .. }) { TERM_BYTES } else { SHARED_TERM_BYTES }
+        match self {
+            Self::One { .. } => TERM_BYTES,
+            Self::Many(many) if many.counts.is_empty() => SHARED_TERM_BYTES,
+            Self::Many(many) => SHARED_TERM_BYTES + COUNTS_BYTES + many.counts.len() * COUNT_BYTES,
+        }
     }
 }
 
@@ -95,6 +102,10 @@ fn stem_entry(schema: &Schema, word: &SmallBytes) -> Option<(SmallBytes, SmallBy
     (*stem != *word.as_bytes()).then(|| (SmallBytes::new(&stem), word.clone()))
 }
 
+fn stem_bytes((stem, word): &(SmallBytes, SmallBytes)) -> usize {
+    TERM_BYTES + stem.heap_bytes() + word.heap_bytes()
+}
+
 impl Dictionary {
     pub(super) fn new(is_stemmed: bool) -> Self {
         Self { stems: is_stemmed.then(BTreeSet::new), ..Self::default() }
@@ -105,9 +116,7 @@ impl Dictionary {
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.term_bytes
-            + self.stems.as_ref().map_or(0, BTreeSet::len) * TERM_BYTES
-            + self.postings * POSTING_BYTES
+        self.term_bytes + self.postings * POSTING_BYTES
     }
 
     /// Adds one occurrence.
@@ -119,8 +128,11 @@ impl Dictionary {
             self.term_bytes += postings.bytes();
             return;
         }
-        if let Some(stems) = &mut self.stems {
-            stems.extend(stem_entry(schema, &term));
+        if let Some(stems) = &mut self.stems
+            && let Some(entry) = stem_entry(schema, &term)
+        {
+            self.term_bytes += stem_bytes(&entry);
+            stems.insert(entry);
         }
         self.postings += 1;
         self.term_bytes += TERM_BYTES + term.heap_bytes();
@@ -131,6 +143,7 @@ impl Dictionary {
     pub(super) fn remove(&mut self, schema: &Schema, term: &[u8], old: u32) {
         let term = SmallBytes::new(term);
         let Some(postings) = self.terms.get_mut(&term) else { return };
+        self.term_bytes -= postings.bytes();
         let (was_present, is_unused) = match postings {
             Postings::One { id, .. } => (*id == old, *id == old),
             Postings::Many(many) => {
@@ -139,14 +152,18 @@ impl Dictionary {
             }
         };
         self.postings -= usize::from(was_present);
-        if is_unused {
-            self.term_bytes -= postings.bytes() + term.heap_bytes();
-            self.terms.remove(&term);
-            if let Some(stems) = &mut self.stems
-                && let Some(entry) = stem_entry(schema, &term)
-            {
-                stems.remove(&entry);
-            }
+        if !is_unused {
+            self.term_bytes += postings.bytes();
+            return;
+        }
+
+        self.term_bytes -= term.heap_bytes();
+        self.terms.remove(&term);
+        if let Some(stems) = &mut self.stems
+            && let Some(entry) = stem_entry(schema, &term)
+        {
+            self.term_bytes -= stem_bytes(&entry);
+            stems.remove(&entry);
         }
     }
 

@@ -3,9 +3,11 @@
 //! | module | contents |
 //! |---|---|
 //! | `documents`, `dictionary`, `ordered` | the data structures |
+//! | `activity` | what the node sees of an update in progress |
 //! | `matching`, `phrase` | which documents match |
 //! | `scoring`, `ranking` | their scores and their order |
 
+mod activity;
 mod dictionary;
 mod documents;
 mod matching;
@@ -14,6 +16,7 @@ mod phrase;
 mod ranking;
 mod scoring;
 
+use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use quorate_data::index_definition::FieldKind;
@@ -22,16 +25,18 @@ use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 use quorate_memory::Reclaimer;
 use roaring::RoaringBitmap;
-use smallvec::SmallVec;
 
+pub(crate) use self::activity::Activity;
+pub use self::activity::LeftOut;
 use self::dictionary::{Dictionary, LOOKUP_UNITS};
 use self::documents::Documents;
 use self::ordered::{Ordered, number_code};
+use crate::admission::{Admission, Admitted, Earlier};
 use crate::budget::{Budget, DOCUMENT_UNITS};
 use crate::record::Record;
-use crate::schema::{Schema, TOO_MANY_VALUES, VALUES_MAX, Values};
+use crate::schema::{Schema, Values};
 use crate::vector::{Graphs, Vectors};
-use crate::{CommandError, Held, Result, TransientMemory};
+use crate::{CommandError, Held, TransientMemory};
 
 /// A value up to this size is freed at once.
 const SMALL_VALUE_BYTES: usize = 16 << 10;
@@ -43,7 +48,7 @@ const SAMPLE_BYTES_MIN: usize = 128 << 10;
 pub struct Statistics {
     /// The documents that a search can find.
     pub documents: usize,
-    /// The keys that are left out now, because a field has an invalid value.
+    /// The keys that are left out now, because a field has an invalid value or a limit is exceeded.
     pub failures: usize,
     /// The distinct tags and words of each field.
     pub terms: usize,
@@ -82,13 +87,23 @@ struct FieldIndex {
     missing: RoaringBitmap,
 }
 
+impl FieldIndex {
+    fn memory_bytes(&self) -> usize {
+        let vector_bytes = self.vectors.as_ref().map_or(0, |vectors| vectors.memory_bytes());
+        self.dictionary.memory_bytes() + self.ordered.memory_bytes() + vector_bytes
+    }
+}
+
 pub(crate) struct Contents {
+    pub(crate) activity: Rc<Activity>,
     schema: Rc<Schema>,
     memory: TransientMemory,
     documents: Documents,
     document_bytes: usize,
     /// The documents that are not left out.
     valid: RoaringBitmap,
+    /// The [`Admitted::word_bytes`] of those that have them.
+    word_bytes: BTreeMap<u32, usize>,
     fields: Vec<FieldIndex>,
     last_failure: Option<(SmallBytes, CommandError)>,
 }
@@ -138,7 +153,9 @@ impl Contents {
             ..FieldIndex::default()
         });
         Self {
+            activity: Rc::default(),
             fields: fields.collect(),
+            word_bytes: BTreeMap::new(),
             schema,
             memory,
             documents: Documents::new(),
@@ -162,17 +179,21 @@ impl Contents {
             None => return budget.spend(DOCUMENT_UNITS).await,
         };
         let new = value.map(|value| Rc::new(Record::new(key.as_bytes(), value)));
+        let mut counted_bytes = self.documents.memory_bytes;
         let old = self.documents.replace(hash, id, new.clone());
+        self.activity.resize(&mut counted_bytes, self.documents.memory_bytes);
         let [old_bytes, new_bytes] =
             [&old, &new].map(|record| record.as_ref().map_or(0, |it| value_bytes(&it.value)));
         self.document_bytes = (self.document_bytes + new_bytes).saturating_sub(old_bytes);
-        let mut fields = SmallVec::new();
-        if let Some(new) = &new
-            && let Err(error) = self.read_fields(&new.value, &mut fields, budget).await
-        {
-            fields.clear();
-            self.last_failure = Some((key, error));
-        }
+
+        // A document that is removed or left out has no fields.
+        let earlier = old.as_ref().map(|old| &old.value).zip(self.word_bytes.remove(&id));
+        let Admitted { fields, word_bytes } = match &new {
+            Some(new) => self.admit(new, earlier, budget).await,
+            None => Admitted::default(),
+        };
+        self.word_bytes.extend(word_bytes.map(|bytes| (id, bytes)));
+
         let was_valid = if fields.is_empty() { self.valid.remove(id) } else { !self.valid.insert(id) };
         for field in 0..self.fields.len() {
             if !self.schema.definition.fields[field].is_indexed {
@@ -196,30 +217,32 @@ impl Contents {
                 self.set_postings(id, field, values, true, budget).await;
             }
         }
+
         drop(fields);
+        self.activity.held_bytes.set(0);
         if let Some(old) = old {
             free_record(old, &self.memory, budget).await;
         }
     }
 
-    async fn read_fields<'a>(
-        &self,
-        value: &'a Value,
-        fields: &mut SmallVec<[Values<'a>; 8]>,
+    /// Reads a document. If it is left out, this notes the reason and returns no fields.
+    async fn admit<'a>(
+        &mut self,
+        record: &'a Record,
+        earlier: Option<Earlier<'_>>,
         budget: &Budget,
-    ) -> Result {
-        let mut count = 0;
-        for field in 0..self.fields.len() {
-            let values = self.schema.values(field, value);
-            budget.spend(self.schema.take_units()).await;
-            let values = values?;
-            count += values.count();
-            if count > VALUES_MAX {
-                return Err(TOO_MANY_VALUES);
-            }
-            fields.push(values);
+    ) -> Admitted<'a> {
+        let report_held = |bytes| self.activity.held_bytes.set(bytes);
+        let refusal = match Admission::new(&self.schema, budget, &report_held).decide(record, earlier).await {
+            Ok(admitted) => return admitted,
+            Err(refusal) => refusal,
+        };
+
+        if !refusal.is_invalid_value {
+            self.activity.report(record.key(), &refusal.error);
         }
-        Ok(())
+        self.last_failure = Some((record.key.clone(), refusal.error));
+        Admitted::default()
     }
 
     /// Inserts or removes the postings of one field of a document.
@@ -233,6 +256,14 @@ impl Contents {
     ) {
         let (schema, index) = (&*self.schema, &mut self.fields[field]);
         let set_term = if inserts { Dictionary::insert } else { Dictionary::remove };
+
+        // The node checks its memory between steps, so the count must be current at each.
+        let mut counted_bytes = index.memory_bytes();
+        let mut spend = |index: &FieldIndex, units| {
+            self.activity.resize(&mut counted_bytes, index.memory_bytes());
+            budget.spend(units)
+        };
+
         match values {
             Values::Missing if !schema.definition.fields[field].indexes_missing => {}
             Values::Missing if inserts => _ = index.missing.insert(id),
@@ -241,26 +272,26 @@ impl Contents {
                 for word in texts.iter().flat_map(|text| schema.words(field, text)) {
                     set_term(&mut index.dictionary, schema, &word, id);
                     self.documents.add_length(id, if inserts { 1 } else { -1 });
-                    budget.spend(LOOKUP_UNITS + word.len() / 8).await;
+                    spend(index, LOOKUP_UNITS + word.len() / 8).await;
                 }
             }
             Values::Tags(_) if !inserts && is_injected(Bug::IndexKeepsOldPostings) => {}
             Values::Tags(tags) => {
                 for tag in tags {
                     set_term(&mut index.dictionary, schema, tag, id);
-                    budget.spend(LOOKUP_UNITS + tag.len() / 8).await;
+                    spend(index, LOOKUP_UNITS + tag.len() / 8).await;
                 }
             }
             Values::Numbers(numbers) => {
                 for number in numbers {
                     index.ordered.set(number_code(*number), id, inserts);
-                    budget.spend(LOOKUP_UNITS).await;
+                    spend(index, LOOKUP_UNITS).await;
                 }
             }
             Values::Points(points) => {
                 for point in points {
                     index.ordered.set(point.code(), id, inserts);
-                    budget.spend(LOOKUP_UNITS).await;
+                    spend(index, LOOKUP_UNITS).await;
                 }
             }
             Values::Vectors(values) => {
@@ -270,7 +301,7 @@ impl Contents {
                 } else {
                     vectors.remove(id)
                 }
-                budget.spend(10 * LOOKUP_UNITS * values.len()).await;
+                spend(index, 10 * LOOKUP_UNITS * values.len()).await;
             }
         }
     }
@@ -295,14 +326,13 @@ impl Contents {
     pub(crate) fn statistics(&self) -> Statistics {
         let sum = |of: fn(&FieldIndex) -> usize| self.fields.iter().map(of).sum::<usize>();
         let vector_bytes = sum(|field| field.vectors.as_ref().map_or(0, |vectors| vectors.memory_bytes()));
-        let other_bytes = sum(|field| field.dictionary.memory_bytes() + field.ordered.memory_bytes());
         let documents = self.valid.len() as usize;
         Statistics {
             documents,
             failures: self.documents.count() - documents,
             terms: sum(|field| field.dictionary.terms().len()),
             postings: sum(|field| field.dictionary.postings + field.ordered.len()),
-            memory_bytes: self.documents.memory_bytes + other_bytes + vector_bytes,
+            memory_bytes: self.documents.memory_bytes + sum(FieldIndex::memory_bytes),
             document_bytes: self.document_bytes,
             vector_bytes,
             vectors_waiting: sum(|field| field.vectors.as_ref().map_or(0, |vectors| vectors.waiting())),

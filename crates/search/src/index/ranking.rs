@@ -123,6 +123,7 @@ impl Evaluation<'_> {
         let Contents { documents, schema, valid, .. } = self.contents;
         let mut named = RoaringBitmap::new();
         for key in query.keys.iter().flatten() {
+            assert!(!(is_injected(Bug::IndexPanics) && key == b"panic"), "injected bug");
             named.extend(documents.find(schema.rules.hash(key), key).filter(|id| valid.contains(*id)));
             self.budget.spend(LOOKUP_UNITS).await;
         }

@@ -15,7 +15,11 @@ use super::envelope;
 use super::memory::Memory;
 use crate::budget::{Budget, DOCUMENT_UNITS};
 use crate::query::Hit;
+use crate::schema::MATCHES_MAX;
 use crate::{Result, Schema, SortKey};
+
+/// The length of the longest escape of one byte in JSON text.
+const ESCAPE_BYTES: usize = 6;
 
 /// A document or a group, with the values that were computed for it.
 pub(crate) struct Row {
@@ -81,7 +85,7 @@ impl<'a> Reader<'a> {
     }
 
     async fn find<'r>(&self, row: &'r Row, source: Source) -> Result<Option<Found<'r>>> {
-        let mut steps = Steps::default();
+        let mut steps = Steps::default().with_matches_max(MATCHES_MAX);
         let found = match source {
             Source::Computed(position) => Some(Found::Datum(row.computed[position].clone())),
             Source::Key => Some(Found::Bytes(row.hit().record.key())),
@@ -180,9 +184,27 @@ impl<'a> Reader<'a> {
     fn json_text(&self, nodes: &[Node<'_>], is_array: bool) -> Result<Vec<u8>> {
         let bytes = nodes.iter().map(|node| node.byte_len()).sum();
         self.memory.check(bytes)?;
+
+        // The text is built in one step, and escapes can make it several times as large.
+        if self.memory.check(ESCAPE_BYTES * bytes).is_err() {
+            let escapes: usize = nodes.iter().copied().map(count_long_escapes).sum();
+            self.memory.check(bytes + (ESCAPE_BYTES - 1) * escapes)?;
+        }
+
         TextWriter::write(Format::default(), bytes, |out| {
             if is_array { out.array(nodes.iter().copied()) } else { out.value(nodes[0]) }
         })
+    }
+}
+
+/// The number of characters in a value that JSON text spells as `\u00XX`.
+fn count_long_escapes(node: Node<'_>) -> usize {
+    let in_text = |text: &[u8]| text.iter().filter(|byte| matches!(byte, 0..=7 | 11 | 14..=31)).count();
+    match node.kind() {
+        Kind::String(text) => in_text(text),
+        Kind::Array => node.items().map(count_long_escapes).sum(),
+        Kind::Object => node.members().map(|(name, value)| in_text(name) + count_long_escapes(value)).sum(),
+        _ => 0,
     }
 }
 

@@ -16,7 +16,7 @@ mod value;
 
 use roaring::RoaringBitmap;
 
-use quorate_data::index_definition::{Definition, FieldKind, Metric};
+use quorate_data::index_definition::{Definition, FieldKind, Metric, VectorOptions};
 
 use crate::budget::Budget;
 use crate::query::Knn;
@@ -26,6 +26,12 @@ pub use metric::distance;
 use nearest::Nearest;
 use store::Store;
 pub use value::Vector;
+
+/// An estimate of the memory of one vector of a field. It includes a node for `HNSW`, whether or not the field has a graph at present.
+pub(crate) fn indexed_bytes(options: &VectorOptions) -> usize {
+    let node_bytes = options.hnsw.map_or(0, |hnsw| hnsw::node_bytes(options.dimensions, hnsw.m));
+    size_of::<Vector>() + options.dimensions * options.element.bytes() + node_bytes
+}
 
 /// The vectors of one field, by document ID.
 #[derive(Debug)]

@@ -73,6 +73,10 @@ impl Vector {
         if is_finite { Ok(Self { bytes, squared_norm }) } else { Err(OUT_OF_RANGE) }
     }
 
+    pub(crate) fn byte_len(&self) -> usize {
+        self.bytes.len()
+    }
+
     pub(super) fn view(&self) -> View<'_> {
         View { bytes: &self.bytes, squared_norm: self.squared_norm }
     }

@@ -132,8 +132,9 @@ fn info_describes_the_definition_and_the_contents() {
         (None, Protocol::Resp2, "global_total :3 index_capacity :128 index_total :2] stopwords_list [und]"),
         (None, Protocol::Resp3, "last indexing error key=k2}"),
     ] {
+        let build = progress.map_or(info::Build::Complete, info::Build::Running);
         let reply =
-            show(&info::reply(&fixture.index.schema().definition, &statistics, progress, 2, 3, protocol));
+            show(&info::reply(&fixture.index.schema().definition, &statistics, build, 2, 3, protocol));
         assert!(reply.contains(part), "{part} is not in {reply}");
     }
 }

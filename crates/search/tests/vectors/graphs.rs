@@ -289,6 +289,17 @@ fn a_cached_graph_survives_a_slow_replay_and_may_be_stale() {
 }
 
 #[test]
+fn a_paused_graph_does_not_grow() {
+    let mut node = Node::new("L2 DIM 4", Arc::default());
+    node.graphs.set_paused(true);
+    node.write(0..1100, 0);
+    assert!(!node.step(0) && node.graphs.native_bytes() == 0);
+
+    node.graphs.set_paused(false);
+    node.settle();
+}
+
+#[test]
 fn a_panic_in_the_builder_leaves_exact_search() {
     let (mut node, _bug) = (Node::built(PLAIN, COUNT), inject(Some(Bug::GraphPanics)));
     node.write(0..100, 1);

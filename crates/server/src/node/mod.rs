@@ -174,6 +174,7 @@ async fn serve_node(
             search_memory: quorate_search::TransientMemory::new(allocator::thread_bytes),
             index_growth: Rc::default(),
             startup: allocator::startup_bytes,
+            available_memory: resources::available_memory(),
             resident: resident_bytes,
             cpu: cpu_seconds,
             allocator: ALLOCATOR,

@@ -22,6 +22,9 @@ pub(crate) const GRAPH_THREAD: &str = "hnsw";
 pub(crate) fn install() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
+        if quorate_search::is_panic_expected() {
+            return;
+        }
         if quorate_keyspace::is_contained() {
             let count = COMMAND_PANICS.fetch_add(1, Relaxed) + 1;
             if count <= LOG_ALL_UP_TO || count.is_multiple_of(LOG_ONE_IN) {

@@ -8,6 +8,14 @@
 use std::fs;
 use std::path::Path;
 
+use rustix::process::{Resource, getrlimit};
+
+/// The bytes of memory that this process may use, also under `ulimit -d`. 0 means unknown.
+pub(crate) fn available_memory() -> u64 {
+    let of_host = Some(memory_bytes(Path::new("/"))).filter(|bytes| *bytes > 0);
+    of_host.into_iter().chain(getrlimit(Resource::Data).current).min().unwrap_or(0)
+}
+
 /// The default of `queue-memory-limit`, the memory for commands and replies in flight.
 pub(crate) fn default_queue_memory() -> usize {
     share_for_queues(memory_bytes(Path::new("/")))

@@ -114,7 +114,7 @@ fn search(cx: &Cx<'_>, out: &mut String) {
     let sum = |of: fn(&IndexStatus) -> usize| indexes.iter().map(of).sum::<usize>();
     lines!(out,
         "search_number_of_indexes": indexes.len(),
-        "search_indexes_loading": sum(|index| index.progress.is_some().into()),
+        "search_indexes_loading": sum(|index| index.build.is_pending().into()),
         "search_documents": sum(|index| index.statistics.documents),
         "search_indexing_failures": sum(|index| index.statistics.failures),
         "search_backlog": sum(|index| index.backlog),

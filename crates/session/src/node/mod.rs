@@ -138,6 +138,8 @@ pub struct Process {
     pub memory: fn() -> u64,
     /// The bytes in use before the data was loaded, including the binary.
     pub startup: fn() -> u64,
+    /// The bytes that the host or container allows, or 0 if that is unknown.
+    pub available_memory: u64,
     /// The resident set size in bytes.
     pub resident: fn() -> u64,
     /// User and system CPU time in seconds.
@@ -186,6 +188,7 @@ impl Default for Process {
             search_memory: Default::default(),
             index_growth: Rc::default(),
             startup: || 0,
+            available_memory: 0,
             resident: || 0,
             cpu: || (0.0, 0.0),
             allocator: "unknown",

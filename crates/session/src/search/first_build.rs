@@ -21,7 +21,7 @@ pub(super) fn report(node: Rc<Node>) {
     spawn_local(async move {
         let is_building = || {
             node.search_status().iter().any(|index| {
-                index.progress.is_some() && catalog.resolve(index.db, &index.definition.name).is_some()
+                index.build.is_pending() && catalog.resolve(index.db, &index.definition.name).is_some()
             })
         };
         while !node.is_configured.get() || is_building() {

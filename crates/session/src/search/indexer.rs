@@ -5,11 +5,15 @@
 //! | `indexes` | all indexes: follows the definitions, frees closed indexes, and counts memory |
 //! | `database` | the indexes of one database: changed keys and backfill |
 //! | `supervised` | one index: faults and rebuilds |
+//! | `shortage` | whether the node lacks the memory for indexes to grow |
+//! | `left_out` | logs the documents that an index leaves out |
 //!
 //! No result depends on the timing of the background task, because [`Indexer::current`] queues every change that is left.
 
 mod database;
 mod indexes;
+mod left_out;
+mod shortage;
 mod supervised;
 
 use std::cell::{Cell, RefCell};
@@ -21,12 +25,15 @@ use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::{CommandError, Keyspace};
 use quorate_replica::Replica;
+use quorate_search::info::Build;
 use quorate_search::{Definition, Graphs, Index, Statistics, TransientMemory};
 use tokio::sync::Notify;
 
 use crate::node::Node;
-use database::DatabaseIndexes;
+use database::{DatabaseIndexes, Queued};
 use indexes::Indexes;
+use shortage::Shortage;
+pub(crate) use shortage::{margin_bytes, memory_limit};
 
 /// The length of a slice.
 const SLICE: Duration = Duration::from_millis(1);
@@ -38,13 +45,14 @@ const UNTIMED_STEPS: usize = 2;
 const PAUSE: Duration = Duration::from_millis(1);
 /// A search indexes up to about this many changes itself.
 const SMALL_BACKLOG: usize = 4096;
-/// See [`margin_bytes`].
-const MARGIN_BYTES_MIN: u64 = 16 << 20;
 
 const NOT_READY: CommandError =
     CommandError::fixed("LOADING this node has not caught up with the cluster yet");
 const NOT_HOSTED: CommandError =
     CommandError::fixed("ERR this node does not host all shards: ask a node with --role reader");
+const DISABLED: CommandError = CommandError::fixed(
+    "ERR this node builds no search indexes, because search-indexing is no: ask another node",
+);
 
 /// The state of one index on this node.
 #[derive(Clone, Debug)]
@@ -55,8 +63,8 @@ pub struct IndexStatus {
     pub definition: Arc<Definition>,
     /// Its size, without the backlog.
     pub statistics: Statistics,
-    /// From 0 to below 1 while it is built, or waits for that after a fault.
-    pub progress: Option<f64>,
+    /// How far it is built. The wait after a fault counts as the start of a build.
+    pub build: Build,
     /// The number of changes in its queue.
     pub backlog: usize,
 }
@@ -64,7 +72,7 @@ pub struct IndexStatus {
 /// The search indexes of a node.
 pub(crate) struct Indexer {
     indexes: RefCell<Indexes>,
-    has_work: Notify,
+    has_work: Arc<Notify>,
     slice_ended: Notify,
     /// Until when the writes of this node's clients wait for the indexes at most, while they do.
     write_stall: Cell<Option<Instant>>,
@@ -74,7 +82,7 @@ impl Indexer {
     pub(crate) fn new(graphs: Graphs, memory: TransientMemory) -> Self {
         Self {
             indexes: RefCell::new(Indexes::new(graphs, memory)),
-            has_work: Notify::new(),
+            has_work: Arc::default(),
             slice_ended: Notify::new(),
             write_stall: Cell::new(None),
         }
@@ -119,7 +127,11 @@ impl Indexer {
     ) -> Result<Option<T>, CommandError> {
         self.with_indexes(node, |indexes, logs| {
             let Some(definition) = logs[0].search_indexes().resolve(db, name) else { return Ok(None) };
-            let missing = if node.is_configured.get() { NOT_HOSTED } else { NOT_READY };
+            let missing = match node.is_configured.get() {
+                false => NOT_READY,
+                true if indexes.is_disabled => DISABLED,
+                true => NOT_HOSTED,
+            };
             let (database, number) = indexes.find(db, &definition.name).ok_or(missing)?;
             Ok(Some(f(database, number, logs)))
         })
@@ -146,17 +158,31 @@ impl Indexer {
 
     /// An index, with all changes of all logs in its queue. `None` if it does not exist. The keyspaces may be borrowed immutably.
     pub(crate) fn current(&self, node: &Node, db: usize, name: &[u8]) -> Result<Option<Index>, CommandError> {
-        let mut has_queued = false;
-        let index = self.with_index(node, db, name, |database, number, logs| {
-            database.index(number)?;
-            has_queued = database.queue_all_changes(logs);
-            database.index(number).cloned()
-        });
-        if has_queued {
-            self.indexes.borrow().report_retained();
+        loop {
+            let mut queued = Queued::Nothing;
+            let index = self.with_index(node, db, name, |database, number, logs| {
+                database.index(number)?;
+                queued = database.queue_many_changes(logs);
+                database.index(number).cloned()
+            });
+            if queued != Queued::Nothing {
+                self.indexes.borrow().report_retained();
+                self.wake();
+            }
+            if queued != Queued::Part {
+                return index?.transpose();
+            }
+
+            self.limit_growth(node);
+        }
+    }
+
+    /// Frees the indexes that grow too much while the node lacks memory. Whatever feeds an index without a pause calls this regularly.
+    pub(crate) fn limit_growth(&self, node: &Node) {
+        let shortage = Shortage::of(node);
+        if self.indexes.borrow_mut().limit_growth(shortage) {
             self.wake();
         }
-        index?.transpose()
     }
 
     /// A number that differs after a document of an index has changed or expired in any log, and after a rebuild.
@@ -194,18 +220,6 @@ enum SliceEnd {
     StepsUsed,
 }
 
-/// Backfill may exceed `maxmemory` by this much, so that a full node can rebuild its indexes.
-pub(crate) fn margin_bytes(maxmemory: u64) -> u64 {
-    (maxmemory / 4).max(MARGIN_BYTES_MIN)
-}
-
-/// Whether backfill must pause.
-fn lacks_memory(node: &Node) -> bool {
-    let (limit, in_use) = (node.config.maxmemory(), (node.process.memory)());
-    let excess = in_use.saturating_sub(limit).saturating_sub(margin_bytes(limit));
-    limit > 0 && excess > 0 && excess > node.uncounted_memory() + node.retained_bytes()
-}
-
 /// Whether the queued changes could take the node well above `maxmemory`. Eviction and the refusal of writes act on allocated memory, so
 /// they would come too late, and then with large errors in the estimates of what the queues will free.
 fn is_outrun(node: &Node) -> bool {
@@ -235,9 +249,10 @@ fn update_write_stall(node: &Node, is_needed: bool) {
 /// Works for about `length`. Also returns the backlog that is left.
 fn run_slice(node: &Node, length: Duration) -> (SliceEnd, usize) {
     let (began, mut steps) = (Instant::now(), 0);
-    let lacks_memory = lacks_memory(node);
+    let shortage = Shortage::of(node);
     node.search.indexer.with_indexes(node, |indexes, logs| {
-        indexes.set_lacks_memory(node, lacks_memory);
+        indexes.limit_growth(shortage);
+        indexes.set_shortage(node, shortage);
         indexes.supervise(logs);
         let end = loop {
             steps += 1;
@@ -265,6 +280,15 @@ fn next_length(length: Duration, before: usize, backlog: usize) -> Duration {
 /// The background task.
 pub(crate) async fn run(node: Rc<Node>) {
     let indexer = &node.search.indexer;
+
+    // These parameters can start or end a build.
+    let has_work = indexer.has_work.clone();
+    node.config.on_change(move |change| {
+        if matches!(change.name, "search-indexing" | "search-document-max") {
+            has_work.notify_one();
+        }
+    });
+
     let (mut length, mut before) = (SLICE, 0);
     loop {
         let (own, began) = (node.clone(), Instant::now());

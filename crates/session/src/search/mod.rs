@@ -39,6 +39,9 @@ use indexer::{IndexStatus, Indexer};
 
 pub(crate) use query::execute_now;
 
+/// The queries of a node may hold this much even above `search-memory-limit`.
+const QUERY_BYTES_MIN: usize = 16 << 20;
+
 /// The search state of a node.
 pub(crate) struct Search {
     pub(crate) indexer: Indexer,
@@ -130,12 +133,19 @@ impl Node {
     }
 
     fn queries_lack_memory(&self) -> bool {
-        self.process.search_memory.bytes() > self.replica.memory().limit()
+        let held_bytes = self.process.search_memory.bytes();
+        let is_node_full = || (self.process.memory)() > indexer::memory_limit(self);
+        held_bytes > self.replica.memory().limit() || (held_bytes > QUERY_BYTES_MIN && is_node_full())
     }
 
     /// The limit for the rows of one query, for its reply, and for all cursors together.
     fn search_bytes_max(&self) -> usize {
-        (self.replica.memory().limit() / 4).min(OUTPUT_BYTES_MAX)
+        // A growing reply needs three times its size for a moment. Only an oversized `queue-memory-limit` allows more than this share.
+        let of_host = match self.process.available_memory {
+            0 => usize::MAX,
+            bytes => (bytes / 8) as usize,
+        };
+        (self.replica.memory().limit() / 4).min(of_host).min(OUTPUT_BYTES_MAX)
     }
 }
 

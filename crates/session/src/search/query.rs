@@ -10,6 +10,7 @@ use quorate_keyspace::command::{Command, SearchCommand};
 use quorate_keyspace::{CallContext, CommandError, INTERNAL_ERROR, Meter, UNKNOWN_INDEX};
 use quorate_resp::Protocol;
 use quorate_search::Definition;
+use quorate_search::info::Build;
 use quorate_search::{Held, Index, Output, ReplyOptions, Request, Search, Statistics, Step, info};
 
 use super::cut::{Scope, with_cut};
@@ -53,7 +54,7 @@ enum Started {
     /// With its timeout, and the memory of the parsed query.
     Rows(Search<Output>, Duration, Held),
     Statistics(Search<Statistics>),
-    /// The reply of FT.INFO during a backfill.
+    /// The reply of FT.INFO for an index that is not complete.
     Progress(Vec<u8>),
 }
 
@@ -128,12 +129,12 @@ impl<'a> Query<'a> {
         let all = self.node.search_status();
         let status =
             all.iter().find(|status| status.db == self.db && status.definition.name == definition.name)?;
-        Some(self.info(definition, &status.statistics, Some(status.progress?)))
+        (status.build != Build::Complete).then(|| self.info(definition, &status.statistics, status.build))
     }
 
-    fn info(&self, definition: &Definition, statistics: &Statistics, progress: Option<f64>) -> Vec<u8> {
+    fn info(&self, definition: &Definition, statistics: &Statistics, build: Build) -> Vec<u8> {
         let cursors = self.node.search.cursors.count_of(self.db, &definition.name);
-        info::reply(definition, statistics, progress, cursors, self.node.search.cursors.len(), self.protocol)
+        info::reply(definition, statistics, build, cursors, self.node.search.cursors.len(), self.protocol)
     }
 }
 
@@ -187,7 +188,7 @@ fn schedule(call: &Rc<Invocation>) -> Result<Pending<Encoded>, CommandError> {
             }
         }),
         Started::Statistics(search) => submit(call, search, Duration::ZERO, move |call, statistics| {
-            Encoded::new(&call.node, Query::of(call).info(&definition, &statistics, None))
+            Encoded::new(&call.node, Query::of(call).info(&definition, &statistics, Build::Complete))
         }),
         Started::Progress(bytes) => Pending::ready(Encoded::new(&call.node, bytes)),
     })
@@ -215,7 +216,7 @@ pub(crate) fn execute_now(
             Output::Cursor(_) => Err(NESTED_CURSOR),
         },
         Started::Statistics(search) => {
-            Ok(query.info(&definition, &force(node, search, Duration::ZERO, deadline)?, None))
+            Ok(query.info(&definition, &force(node, search, Duration::ZERO, deadline)?, Build::Complete))
         }
         Started::Progress(bytes) => Ok(bytes),
     }
@@ -228,7 +229,7 @@ fn force<T: 'static>(
     deadline: Instant,
 ) -> Result<T, CommandError> {
     let (spent, mut blocked) = (Cell::default(), Duration::ZERO);
-    let mut step = || match search.step() {
+    let mut step = |search: &mut Search<T>| match search.step() {
         Step::Running | Step::Indexing if Instant::now() > deadline => Step::Done(Err(STALLS_NODE)),
         Step::Blocked if blocked > BLOCKED_MAX => Step::Done(Err(BLOCKED)),
         Step::Blocked => {
@@ -239,9 +240,14 @@ fn force<T: 'static>(
         step => step,
     };
     loop {
-        if let Step::Done(result) = timed_step(node, &spent, timeout, &mut step) {
-            node.search.indexer.wake();
-            return result;
+        match timed_step(node, &spent, timeout, &mut search, &mut step) {
+            Step::Done(result) => {
+                node.search.indexer.wake();
+                return result;
+            }
+            // The background task, which checks the memory, cannot run meanwhile.
+            Step::Indexing => node.search.indexer.limit_growth(node),
+            Step::Blocked | Step::Running => {}
         }
     }
 }

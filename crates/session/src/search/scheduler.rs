@@ -23,6 +23,8 @@ const SHORT_STEPS: usize = 32;
 /// Only this many queries have begun, and this many long ones continue, at a time. That bounds the memory of their rows.
 const BEGUN_QUERIES_MAX: usize = 128;
 const LONG_QUERIES_MAX: usize = 4;
+/// A short query that holds at most this much continues while the queries lack memory.
+const SMALL_QUERY_BYTES: usize = 128 << 10;
 /// A client that has closed its sending side may still read, so its query may run for this long.
 const HALF_CLOSED_TIME: Duration = Duration::from_millis(500);
 
@@ -30,7 +32,7 @@ const CLIENT_GONE: CommandError =
     CommandError::fixed("ERR the query was ended, because its client has closed the connection");
 const BEHIND: CommandError = CommandError::fixed("LOADING the index is far behind the writes on this node");
 pub(super) const NO_MEMORY: CommandError = CommandError::fixed(
-    "OVERLOADED the searches on this node hold more than queue-memory-limit: retry, or select fewer rows",
+    "OVERLOADED the searches on this node hold more than queue-memory-limit or search-memory-limit allows: retry, or select fewer rows",
 );
 
 enum Progress {
@@ -54,15 +56,16 @@ pub(super) struct Scheduler {
 }
 
 /// Runs a step, and fails a query whose own steps have taken longer than `timeout`. Zero is no limit. A query that needs more than a
-/// slice also fails while all queries together hold too much memory.
+/// slice or much memory also fails while all queries together hold too much memory.
 pub(super) fn timed_step<T>(
     node: &Node,
     spent: &Cell<Duration>,
     timeout: Duration,
-    step: impl FnOnce() -> Step<T>,
+    search: &mut Search<T>,
+    step: impl FnOnce(&mut Search<T>) -> Step<T>,
 ) -> Step<T> {
     let began = Instant::now();
-    let step = contain(step).unwrap_or(Step::Done(Err(INTERNAL_ERROR)));
+    let step = contain(|| step(search)).unwrap_or(Step::Done(Err(INTERNAL_ERROR)));
     if matches!(step, Step::Running | Step::Done(_)) {
         spent.update(|spent| spent + began.elapsed());
     }
@@ -73,7 +76,10 @@ pub(super) fn timed_step<T>(
             timeout.as_millis()
         ))));
     }
-    if matches!(step, Step::Running) && node.queries_lack_memory() && spent.get() > SLICE {
+
+    // One slice can allocate megabytes, and many queries run at a time.
+    let is_large = spent.get() > SLICE || search.held_bytes() > SMALL_QUERY_BYTES;
+    if matches!(step, Step::Running) && is_large && node.queries_lack_memory() {
         return Step::Done(Err(NO_MEMORY));
     }
     step
@@ -117,7 +123,7 @@ pub(super) fn submit<T: 'static, R: 'static>(
             }
             permit = Some(long_queries.clone());
         }
-        let result = match timed_step(&call.node, &call.running_time, timeout, || search.step()) {
+        let result = match timed_step(&call.node, &call.running_time, timeout, &mut search, Search::step) {
             Step::Blocked if queued.elapsed() > call.node.config.write_timeout() => Err(BLOCKED),
             Step::Blocked => return Progress::Waiting,
             Step::Indexing => {

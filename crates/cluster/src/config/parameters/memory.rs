@@ -52,6 +52,19 @@ pub(super) const MEMORY: &[Parameter] = &[
     node("search-timeout", milliseconds(0, INT_MAX), "500").doc(
         "Sets how long a search query without `TIMEOUT` may run before it fails. Waiting does not count. 0 means no limit.",
     ),
+    cluster("search-document-max", bytes(1024, i64::MAX), "128mb").doc(
+        "Limits the size of one document in one search index: the bytes of its indexed values, plus an estimate for its entries. \
+         The index leaves a larger document out. A change rebuilds the indexes that it may affect.",
+    ),
+    node("search-memory-limit", bytes(0, i64::MAX), "0").doc(
+        "Sets the `used_memory` at which search indexes stop growing, with or without `maxmemory`. Above it, builds pause, and an \
+         index that keeps growing is freed; their searches fail with `OOM`. 0 means the memory of the host or container, minus an \
+         eighth or 160 MB, whichever is more, but at least half of it.",
+    ),
+    node("search-indexing", Kind::Bool, "yes").doc(
+        "Controls whether this node builds search indexes. With `no`, it frees them and its searches fail. Keys and index definitions \
+         are not affected.",
+    ),
     node("history-keep", seconds(0, INT_MAX), "0").doc(
         "Sets how many seconds of history this node keeps for `QUORATE AT`, `QUORATE SNAPSHOT AT` and `QUORATE HISTORY`. 0 turns \
          the history off.",

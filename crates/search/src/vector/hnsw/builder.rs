@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use std::{fmt, io, mem};
@@ -72,6 +73,10 @@ impl GraphBuilder {
         for (id, slot) in slots {
             let task =
                 self.tasks.entry(id).or_insert_with(|| Task::new(slot, self.registry.memory.clone(), now));
+            if self.registry.is_paused.load(Relaxed) {
+                continue;
+            }
+
             let Some(members) = lock(&task.slot.owner).upgrade() else { continue };
             let result = catch_unwind(AssertUnwindSafe(|| task.step(&members, &*self.cache, now)));
             has_worked |= result.unwrap_or_else(|_| Err(io::Error::other("a panic"))).inspect_err(|_| {

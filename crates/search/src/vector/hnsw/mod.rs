@@ -28,6 +28,7 @@ pub use builder::{GraphBuilder, GraphCache};
 use members::Members;
 pub use registry::Graphs;
 use registry::Slot;
+pub(super) use shape::node_bytes;
 
 /// Fewer distinct vectors get no graph.
 const NODES_MIN: usize = 1024;

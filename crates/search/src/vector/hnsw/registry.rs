@@ -1,6 +1,8 @@
 //! The graphs of a node. A graph belongs to the definition of a field, so it outlives the indexes that use it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::mpsc::SyncSender;
 use std::sync::{Arc, Mutex, Weak};
 
@@ -39,6 +41,8 @@ impl Slot {
 pub(super) struct Registry {
     pub(super) slots: Mutex<BTreeMap<u64, Arc<Slot>>>,
     pub(super) memory: Memory,
+    /// See [`Graphs::set_paused`].
+    pub(super) is_paused: AtomicBool,
     wake: SyncSender<()>,
 }
 
@@ -50,7 +54,12 @@ impl Graphs {
     /// The caller runs the builder on another thread. `wake` gets a message when an index starts to use a graph.
     #[must_use]
     pub fn new(cache: Arc<dyn GraphCache>, wake: SyncSender<()>) -> (Self, GraphBuilder) {
-        let registry = Arc::new(Registry { slots: Mutex::default(), memory: Memory::default(), wake });
+        let registry = Arc::new(Registry {
+            slots: Mutex::default(),
+            memory: Memory::default(),
+            is_paused: false.into(),
+            wake,
+        });
         (Self(Some(registry.clone())), GraphBuilder::new(registry, cache))
     }
 
@@ -64,6 +73,19 @@ impl Graphs {
             );
         }
         lock(&registry.slots).retain(|id, _| ids.contains(id));
+    }
+
+    /// Keeps all graphs from growing, or lets them continue. Queries scan the vectors that have no node, so no result is lost.
+    pub fn set_paused(&self, is_paused: bool) {
+        if let Some(registry) = &self.0 {
+            registry.is_paused.store(is_paused, Relaxed);
+        }
+    }
+
+    /// Whether no field has or may get a graph.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.0.as_ref().is_none_or(|registry| lock(&registry.slots).is_empty())
     }
 
     /// Whether a field has the graph with this ID.

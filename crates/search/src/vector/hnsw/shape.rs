@@ -22,6 +22,11 @@ pub(super) type Label = u64;
 /// A vector in single precision. For the cosine metric its length is 1, so that Euclidean distances have the same order.
 pub(super) type Point = Box<[f32]>;
 
+/// The approximate memory of a node: its point, its 2 M links, and the rest.
+pub(in crate::vector) fn node_bytes(dimensions: usize, m: usize) -> usize {
+    dimensions * size_of::<f32>() + 2 * m * size_of::<u32>() + 128
+}
+
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shape {
     /// The hash of the field's identity and of the values below.
@@ -63,9 +68,8 @@ impl Shape {
         self.dimensions * size_of::<f32>()
     }
 
-    /// The approximate memory of a node: its point, its 2 M links, and the rest.
     pub(super) fn node_bytes(&self) -> usize {
-        self.point_bytes() + 2 * self.m * size_of::<u32>() + 128
+        node_bytes(self.dimensions, self.m)
     }
 
     pub(super) fn point(&self, vector: View<'_>) -> (Label, Point) {

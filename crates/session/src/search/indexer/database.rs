@@ -9,15 +9,18 @@ use std::time::Duration;
 use quorate_env::Instant;
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::{ChangeReader, CommandError, Coverage, Keyspace, PendingChanges};
+use quorate_search::info::Build;
 use quorate_search::{Definition, Index, Statistics};
 
-use super::supervised::{Supervised, Supervisor};
+use super::supervised::{NO_MEMORY, Supervised, Supervisor};
 use super::{IndexStatus, SMALL_BACKLOG};
 
 /// The length of one pass of the scan: the number of hashes.
 const PASS: u128 = 1 << 64;
 /// The keys that a step reads plus the updates that it queues.
 const STEP_WORK: usize = 256;
+/// The same for a search, between two checks of the memory.
+const SEARCH_WORK: usize = 1024;
 /// The expected number of keys in one range of the scan.
 const RANGE_KEYS: usize = 32;
 /// Even a small database has this many ranges, each in a step of its own, so that simulations exercise backfill.
@@ -27,19 +30,25 @@ const BACKFILL_BACKLOG_MAX: usize = 256;
 /// The same in bytes of documents. A step also ends at this size.
 const BACKFILL_BYTES_MAX: usize = 256 << 10;
 /// How often a paused backfill checks the memory, and how often it warns.
-const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const MEMORY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// Each query in a queue may keep another version of the documents. Beyond this many bytes, a new one waits for the others.
 const RETAINED_BYTES_MAX: usize = 64 << 20;
 
-pub(super) const PAUSED: &str =
-    "building a search index is paused, because memory is above maxmemory: its searches fail";
-const NO_MEMORY: CommandError = CommandError::fixed(
-    "OOM building the index is paused, because this node is above maxmemory: raise it, delete keys or drop an index",
-);
+pub(super) const PAUSED: &str = "building a search index is paused, because memory is above maxmemory or search-memory-limit: its searches fail";
 const FAILED: CommandError = CommandError::fixed(
     "LOADING the index has failed on this node and will be rebuilt. No data is affected; the server's log has the details",
 );
+
+/// How many of the recorded changes were moved to the queues.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Queued {
+    /// There were none.
+    Nothing,
+    All,
+    /// More may be left.
+    Part,
+}
 
 /// The indexer's state for one log.
 #[derive(Clone, Copy, Default)]
@@ -156,10 +165,26 @@ impl DatabaseIndexes {
         is_unrecorded
     }
 
+    /// Passes a new `search-document-max` on, and rebuilds the indexes that it may affect.
+    pub(super) fn follow_document_max(&mut self, logs: &[&Keyspace], supervisor: &mut Supervisor) {
+        for index in &mut self.indexes {
+            if index.call(|index| index.set_document_max(supervisor.document_bytes_max)) == Some(false) {
+                index.restart(self.db, logs[0], self.position + PASS, supervisor);
+            }
+        }
+    }
+
+    /// Each index, with the number of its database.
+    pub(super) fn indexes_mut(&mut self) -> impl Iterator<Item = (usize, &mut Supervised)> {
+        let db = self.db;
+        self.indexes.iter_mut().map(move |index| (db, index))
+    }
+
     /// Closes the indexes that have failed, and restarts those whose backoff has ended. Returns false if there were none.
     pub(super) fn supervise(&mut self, logs: &[&Keyspace], supervisor: &mut Supervisor) -> bool {
         let mut has_acted = false;
         for index in &mut self.indexes {
+            index.log_left_out(self.db, supervisor);
             has_acted |= index.close_if_failed(self.db, supervisor);
             if index.retry_at().is_some_and(|at| at <= Instant::now()) {
                 index.restart(self.db, logs[0], self.position + PASS, supervisor);
@@ -174,18 +199,20 @@ impl DatabaseIndexes {
         self.indexes.iter().filter_map(Supervised::retry_at).chain(check_at).min()
     }
 
-    /// Returns whether a backfill is paused.
+    /// Returns whether a backfill is paused, or an index was freed for lack of memory.
     pub(super) fn set_lacks_memory(&mut self, lacks_memory: bool) -> bool {
         self.is_paused = lacks_memory && self.indexes.iter().any(|index| index.backfill_end.is_some());
         if self.is_paused && self.warned_at.is_none_or(|at| at.elapsed() > WARNING_INTERVAL) {
             self.warned_at = Some(Instant::now());
             tracing::warn!(db = self.db, "{PAUSED}");
         }
-        self.is_paused
+        self.is_paused || self.indexes.iter().any(|index| index.was_freed_for_memory)
     }
 
+    /// Whether an index waits for memory.
     pub(super) fn is_paused(&self, number: usize) -> bool {
-        self.is_paused && self.indexes[number].backfill_end.is_some()
+        let index = &self.indexes[number];
+        index.was_freed_for_memory || (self.is_paused && index.backfill_end.is_some())
     }
 
     fn readers<'a>(&self, logs: &[&'a Keyspace]) -> Vec<ChangeReader<'a>> {
@@ -210,13 +237,18 @@ impl DatabaseIndexes {
         })
     }
 
-    /// Returns false if there were no changes.
-    pub(super) fn queue_all_changes(&mut self, logs: &[&Keyspace]) -> bool {
-        let has_queued = self.queue_changes(&mut self.readers(logs), usize::MAX);
-        if has_queued {
-            self.count_memory(logs);
+    /// Moves the recorded changes to the queues, unless they are so many that the caller should check the memory in between.
+    pub(super) fn queue_many_changes(&mut self, logs: &[&Keyspace]) -> Queued {
+        let mut readers = self.readers(logs);
+        if !self.queue_changes(&mut readers, SEARCH_WORK) {
+            return Queued::Nothing;
         }
-        has_queued
+
+        // Only a round without work shows that nothing is left.
+        let has_more = self.queue_changes(&mut readers, SEARCH_WORK);
+        drop(readers);
+        self.count_memory(logs);
+        if has_more { Queued::Part } else { Queued::All }
     }
 
     /// Moves recorded changes to the queues of the indexes, with up to `work_max` for each log.
@@ -285,7 +317,9 @@ impl DatabaseIndexes {
     fn shorten(&self, end: u128, reader: &ChangeReader<'_>, bytes: &mut usize) -> u128 {
         let start = self.position as u64;
         let last = reader.documents(start..=(end - 1) as u64).find(|(_, key, value)| {
-            *bytes += self.coverage.of_document(key, value).next().map_or(0, |_| value.memory_bytes());
+            if let Some(others) = self.coverage.of_document(key, value).count().checked_sub(1) {
+                *bytes += value.memory_bytes() + others * Index::copied_bytes(key, value);
+            }
             *bytes > BACKFILL_BYTES_MAX
         });
         last.map_or(end, |(hash, ..)| self.position + u128::from(hash.saturating_sub(start)) + 1)
@@ -303,7 +337,8 @@ impl DatabaseIndexes {
 
     /// An index, if it is complete.
     pub(super) fn index(&self, number: usize) -> Result<&Index, CommandError> {
-        let index = self.indexes[number].index().ok_or(FAILED)?;
+        let missing = if self.is_paused(number) { NO_MEMORY } else { FAILED };
+        let index = self.indexes[number].index().ok_or(missing)?;
         match self.progress(&self.indexes[number]).filter(|_| !is_injected(Bug::SearchDuringBackfill)) {
             None => Ok(index),
             Some(_) if self.is_paused(number) => Err(NO_MEMORY),
@@ -407,11 +442,15 @@ impl DatabaseIndexes {
     }
 
     pub(super) fn status(&self) -> impl Iterator<Item = IndexStatus> {
-        self.indexes.iter().map(|index| IndexStatus {
+        self.indexes.iter().enumerate().map(|(number, index)| IndexStatus {
             db: self.db,
             definition: index.definition.clone(),
             statistics: index.index().map(Index::statistics).unwrap_or_default(),
-            progress: self.progress(index),
+            build: match self.progress(index) {
+                None => Build::Complete,
+                Some(fraction) if self.is_paused(number) => Build::Paused(fraction),
+                Some(fraction) => Build::Running(fraction),
+            },
             backlog: index.backlog(),
         })
     }

@@ -1,4 +1,5 @@
-//! All indexes of a node. They follow the definitions in the first log, and exist only while the node hosts every log.
+//! All indexes of a node. They follow the definitions in the first log, and exist only while the node hosts every log and has
+//! `search-indexing yes`.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -6,14 +7,19 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use quorate_env::Instant;
+use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::{Catalog, Keyspace};
 use quorate_replica::RetainedShare;
-use quorate_search::{Graphs, TransientMemory};
+use quorate_search::info::Build;
+use quorate_search::{Definition, Graphs, Statistics, TransientMemory};
 
 use super::IndexStatus;
-use super::database::{DatabaseIndexes, PAUSED};
+use super::database::{DatabaseIndexes, MEMORY_CHECK_INTERVAL, PAUSED};
+use super::shortage::Shortage;
 use super::supervised::Supervisor;
 use crate::node::Node;
+
+const DISABLED: &str = "search-indexing is no: this node has no search indexes, and its searches fail";
 
 #[derive(Default)]
 pub(super) struct Indexes {
@@ -37,6 +43,10 @@ pub(super) struct Indexes {
     growth: Rc<Cell<u64>>,
     /// Whether the node's status shows that a backfill is paused.
     is_paused: bool,
+    /// Whether the node lacked memory at the last check.
+    had_shortage: bool,
+    /// `search-indexing` is `no`.
+    pub(super) is_disabled: bool,
 }
 
 impl Indexes {
@@ -72,7 +82,9 @@ impl Indexes {
         let catalog = logs[0].search_indexes();
         let missing =
             Vec::from_iter((0..node.shards.all().len()).filter(|log| logs[*log].is_metadata_only()));
-        let mut has_changed = missing != self.missing_logs
+        let has_new_parameters = self.follow_parameters(node, logs);
+        let mut has_changed = has_new_parameters
+            || missing != self.missing_logs
             || !self.catalog.as_ref().is_some_and(|old| Arc::ptr_eq(old, catalog));
         if has_changed {
             self.retained.get_or_insert_with(|| node.replica.new_retained_share());
@@ -90,8 +102,31 @@ impl Indexes {
         has_changed
     }
 
+    /// Takes over `search-indexing` and `search-document-max`. Returns false if neither has changed.
+    fn follow_parameters(&mut self, node: &Node, logs: &[&Keyspace]) -> bool {
+        let is_disabled = !node.config.search_indexing();
+        let is_switched = std::mem::replace(&mut self.is_disabled, is_disabled) != is_disabled;
+        if is_switched {
+            node.cluster.set_process_warning("search-indexing", is_disabled.then(|| DISABLED.to_owned()));
+        }
+        if is_switched && is_disabled {
+            tracing::warn!("{DISABLED}");
+        }
+
+        let bytes_max = node.config.search_document_max();
+        let has_new_max = std::mem::replace(&mut self.supervisor.document_bytes_max, bytes_max) != bytes_max;
+        if has_new_max {
+            for database in &mut self.databases {
+                database.follow_document_max(logs, &mut self.supervisor);
+            }
+        }
+
+        is_switched || has_new_max
+    }
+
     fn define(&mut self, catalog: &Catalog, logs: &[&Keyspace]) {
-        let all = Vec::from_iter(catalog.iter().map(|(db, definition)| (db, definition.clone())));
+        let wanted = catalog.iter().filter(|_| !self.is_disabled);
+        let all = Vec::from_iter(wanted.map(|(db, definition)| (db, definition.clone())));
         // A log may be missing only for a moment, and graphs take long to build.
         self.supervisor.graphs.retain(&all);
         let mut databases =
@@ -125,7 +160,38 @@ impl Indexes {
         self.generation != before
     }
 
-    pub(super) fn set_lacks_memory(&mut self, node: &Node, lacks_memory: bool) {
+    /// Frees the indexes that have grown most during a shortage, until the others are within its limit. Returns false if it frees none.
+    pub(super) fn limit_growth(&mut self, shortage: Option<Shortage>) -> bool {
+        let had_shortage = std::mem::replace(&mut self.had_shortage, shortage.is_some());
+        let Some(shortage) = shortage else { return false };
+
+        let all = self.databases.iter_mut().flat_map(DatabaseIndexes::indexes_mut);
+        if !had_shortage {
+            all.for_each(|(_, index)| index.begin_shortage());
+            return false;
+        }
+
+        let mut grown = Vec::from_iter(all.map(|(db, index)| (index.growth_bytes(), db, index)));
+        let mut total_bytes: usize = grown.iter().map(|(bytes, ..)| bytes).sum();
+        if total_bytes <= shortage.growth_bytes_max || is_injected(Bug::IndexOutgrowsMemory) {
+            return false;
+        }
+
+        grown.sort_by_key(|(bytes, ..)| *bytes);
+        while total_bytes > shortage.growth_bytes_max {
+            let (bytes, db, index) = grown.pop().expect("the total is the sum of the others");
+            index.free_for_memory(db, &mut self.supervisor);
+            total_bytes -= bytes;
+        }
+        self.generation += 1;
+        true
+    }
+
+    /// Pauses or resumes the backfills and the graphs.
+    pub(super) fn set_shortage(&mut self, node: &Node, shortage: Option<Shortage>) {
+        self.supervisor.graphs.set_paused(shortage.is_some_and(|shortage| shortage.pauses_graphs));
+
+        let lacks_memory = shortage.is_some();
         let is_paused = self
             .databases
             .iter_mut()
@@ -135,13 +201,20 @@ impl Indexes {
         }
     }
 
-    /// The end of the first backoff, or the next memory check of a paused backfill.
+    /// The end of the first backoff, or the next memory check of a paused backfill or for the graphs.
     pub(super) fn next_retry(&self) -> Option<Instant> {
-        self.databases.iter().filter_map(DatabaseIndexes::next_retry).min()
+        // Graphs grow on their own thread, long after the write.
+        let check_at = (!self.supervisor.graphs.is_empty()).then(|| Instant::now() + MEMORY_CHECK_INTERVAL);
+        self.databases.iter().filter_map(DatabaseIndexes::next_retry).chain(check_at).min()
     }
 
     /// Steps a closed index, and the next database that has work. Returns false if there was no work.
     pub(super) fn step(&mut self, logs: &[&Keyspace]) -> bool {
+        // Otherwise the other indexes could allocate faster than the closed ones are freed.
+        if self.had_shortage && self.supervisor.free_step() {
+            return true;
+        }
+
         let has_indexed = (0..self.databases.len()).any(|_| {
             self.stepped = (self.stepped + 1) % self.databases.len();
             self.databases[self.stepped].step(logs)
@@ -175,6 +248,17 @@ impl Indexes {
     }
 
     pub(super) fn status(&self) -> Vec<IndexStatus> {
-        self.databases.iter().flat_map(DatabaseIndexes::status).collect()
+        let Some(catalog) = self.catalog.as_ref().filter(|_| self.is_disabled) else {
+            return self.databases.iter().flat_map(DatabaseIndexes::status).collect();
+        };
+
+        let status = |(db, definition): (usize, &Arc<Definition>)| IndexStatus {
+            db,
+            definition: definition.clone(),
+            statistics: Statistics::default(),
+            build: Build::Disabled,
+            backlog: 0,
+        };
+        catalog.iter().map(status).collect()
     }
 }

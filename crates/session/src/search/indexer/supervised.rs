@@ -1,11 +1,14 @@
-//! One index with its fault handling. A panic fails the searches of that index until it is rebuilt, and never a write.
+//! One index with its fault handling. A panic in an update or a lack of memory fails the searches of that index until it is
+//! rebuilt, and never a write.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_env::Instant;
-use quorate_keyspace::{Keyspace, Value, contain};
+use quorate_keyspace::{CommandError, Keyspace, Value, contain};
 use quorate_search::{Definition, Graphs, Index, TransientMemory};
+
+use super::left_out::{LeftOutLog, shown};
 
 /// The wait before a rebuild after the first fault. It doubles with each further one.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -13,11 +16,18 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 /// After this long, a fault counts as the first again.
 const FAULT_MEMORY: Duration = Duration::from_secs(600);
 
+pub(super) const NO_MEMORY: CommandError = CommandError::fixed(
+    "OOM building the index is paused, because this node is above maxmemory or search-memory-limit: raise it, delete keys or drop an index",
+);
+
 /// What the indexes of a node share.
 #[derive(Default)]
 pub(super) struct Supervisor {
     pub(super) graphs: Graphs,
     memory: TransientMemory,
+    /// `search-document-max`
+    pub(super) document_bytes_max: usize,
+    left_out: LeftOutLog,
     /// The indexes that are not freed yet.
     closed: Vec<Index>,
     pub(super) rebuilds: u64,
@@ -54,6 +64,10 @@ pub(super) struct Supervised {
     /// `None` during the backoff after a fault.
     index: Option<Index>,
     has_panicked: bool,
+    /// The current backoff follows a lack of memory, and not a panic.
+    pub(super) was_freed_for_memory: bool,
+    /// Its least size since the last shortage of memory began.
+    least_bytes: usize,
     /// The time of the last fault, and the backoff after it.
     last_fault: Option<(Instant, Duration)>,
     /// The position of the database's scan at which the backfill ends.
@@ -71,6 +85,8 @@ impl Supervised {
             definition,
             index: None,
             has_panicked: false,
+            was_freed_for_memory: false,
+            least_bytes: 0,
             last_fault: None,
             backfill_end: None,
             has_changed: false,
@@ -121,13 +137,15 @@ impl Supervised {
         supervisor.rebuilds += u64::from(self.index.is_some() || self.last_fault.is_some());
         self.close(supervisor);
         self.index = contain(|| {
-            Index::with_memory(
+            let index = Index::with_memory(
                 db,
                 self.definition.clone(),
                 keyspace.encoding_rules(),
                 &supervisor.graphs,
                 supervisor.memory.clone(),
-            )
+            );
+            assert!(index.set_document_max(supervisor.document_bytes_max), "an empty index takes any limit");
+            index
         });
         (self.has_panicked, self.backfill_end) = (self.index.is_none(), Some(backfill_end));
     }
@@ -137,23 +155,71 @@ impl Supervised {
         *self = Self { last_fault: self.last_fault, ..Self::new(self.definition.clone()) };
     }
 
-    /// Closes the index if it has panicked, here or in a search. Returns whether it has.
+    /// Closes the index if an update has panicked, here or ahead of a search. Returns whether it has.
     pub(super) fn close_if_failed(&mut self, db: usize, supervisor: &mut Supervisor) -> bool {
         if !self.has_panicked && !self.index.as_ref().is_some_and(Index::has_failed) {
             return false;
         }
-        let recent = self.last_fault.filter(|(at, _)| at.elapsed() < FAULT_MEMORY);
-        let backoff = recent.map_or(BACKOFF_MIN, |(_, backoff)| (2 * backoff).min(BACKOFF_MAX));
+
+        let key = self.index.as_ref().and_then(|index| contain(|| index.take_failed_key())?);
+        let backoff = self.begin_backoff(supervisor);
         tracing::error!(
             db,
-            index = %self.definition.name.escape_ascii(),
+            index = %shown(&self.definition.name),
+            key = key.as_deref().map(shown),
             ?backoff,
             "a search index has failed: its searches fail on this node until it is rebuilt. No data is affected"
         );
         supervisor.faults += 1;
+        true
+    }
+
+    /// Notes the size from which [`Self::growth_bytes`] counts.
+    pub(super) fn begin_shortage(&mut self) {
+        self.least_bytes = self.call(Index::memory_bytes).unwrap_or(0);
+    }
+
+    /// How much the index has grown during the current shortage of memory.
+    pub(super) fn growth_bytes(&mut self) -> usize {
+        let bytes = self.call(Index::memory_bytes).unwrap_or(0);
+        self.least_bytes = self.least_bytes.min(bytes);
+        bytes - self.least_bytes
+    }
+
+    /// Gives the index up, because the node lacks memory. It is built again after a backoff, as far as the memory then allows.
+    pub(super) fn free_for_memory(&mut self, db: usize, supervisor: &mut Supervisor) {
+        // An index that never fits would otherwise be logged at each attempt.
+        if self.recent_backoff().is_none() {
+            tracing::warn!(
+                db,
+                index = %shown(&self.definition.name),
+                "a search index does not fit into maxmemory or search-memory-limit, and is freed: its searches fail on this node until \
+                 it is rebuilt. No data is affected"
+            );
+        }
+
+        self.call(|index| index.abandon(NO_MEMORY));
+        self.begin_backoff(supervisor);
+        self.was_freed_for_memory = true;
+    }
+
+    fn recent_backoff(&self) -> Option<Duration> {
+        self.last_fault.filter(|(at, _)| at.elapsed() < FAULT_MEMORY).map(|(_, backoff)| backoff)
+    }
+
+    /// Closes the index, and returns the time until its rebuild.
+    fn begin_backoff(&mut self, supervisor: &mut Supervisor) -> Duration {
+        let backoff = self.recent_backoff().map_or(BACKOFF_MIN, |backoff| (2 * backoff).min(BACKOFF_MAX));
         self.last_fault = Some((Instant::now(), backoff));
         self.close(supervisor);
-        true
+        backoff
+    }
+
+    /// Logs the documents that the index has left out since the last call.
+    pub(super) fn log_left_out(&mut self, db: usize, supervisor: &mut Supervisor) {
+        for document in self.call(Index::take_left_out).unwrap_or_default() {
+            supervisor.left_out.write(db, &self.definition, &document);
+        }
     }
 
     /// The end of the backoff, during one.

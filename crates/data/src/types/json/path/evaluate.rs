@@ -8,6 +8,7 @@ use super::super::{Equality, Kind, Node, Result};
 use super::{
     CHANGE_STEPS, Comparison, Filter, Location, Operand, Path, Pattern, Segment, Selector, Start, Steps,
 };
+use crate::error::CommandError;
 
 type Nodes<'d> = SmallVec<[Node<'d>; 1]>;
 
@@ -43,12 +44,18 @@ fn find<'d>(
     steps: &mut Steps,
 ) -> Result<Nodes<'d>> {
     let mut nodes = Nodes::new();
+    let matches_max = steps.matches_max();
     let found = |node, _: &Location| {
         nodes.push(node);
-        1
+        // No limit allows this many steps, so the search ends.
+        if nodes.len() > matches_max { usize::MAX } else { 1 }
     };
-    Search { root, location: Location::new(), steps, found }.visit(start, segments)?;
-    Ok(nodes)
+    let outcome = Search { root, location: Location::new(), steps, found }.visit(start, segments);
+
+    if nodes.len() > matches_max {
+        return Err(CommandError::new(format!("ERR the JSON path has more than {matches_max} matches")));
+    }
+    outcome.map(|()| nodes)
 }
 
 fn locate(segments: &[Segment<'_>], root: Node<'_>, steps: &mut Steps) -> Result<SmallVec<[Location; 1]>> {

@@ -14,23 +14,36 @@ const TOO_MANY: CommandError = CommandError::fixed(
 
 /// The steps that a command has left. Visiting a value is one step.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Steps(usize);
+pub struct Steps(usize, MatchesMax);
+
+/// The most matches of one path, or of one operand of a filter.
+type MatchesMax = usize;
 
 impl Default for Steps {
     fn default() -> Self {
-        Self(STEPS_MAX)
+        Self(STEPS_MAX, usize::MAX)
     }
 }
 
 impl Steps {
     /// For repeating a command that has stayed within the limit.
     pub fn unlimited() -> Self {
-        Self(usize::MAX)
+        Self(usize::MAX, usize::MAX)
     }
 
     /// Lowers the limit. The difference counts as spent.
     pub fn at_most(steps: usize) -> Self {
-        Self(steps.min(STEPS_MAX))
+        Self(steps.min(STEPS_MAX), usize::MAX)
+    }
+
+    /// Also limits the matches that [`Path::find`](super::Path::find) collects, and thus its memory.
+    #[must_use]
+    pub fn with_matches_max(self, matches_max: usize) -> Self {
+        Self(self.0, matches_max)
+    }
+
+    pub(super) fn matches_max(&self) -> usize {
+        self.1
     }
 
     /// The steps that were counted since [`Self::default`].
