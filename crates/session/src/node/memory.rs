@@ -43,7 +43,7 @@ pub(crate) fn memory_probe(
     let detected = process.host_memory;
     Rc::new(move || {
         let (limit, in_use) = (config.maxmemory(), in_use());
-        let host = Some(config.host_memory()).filter(|bytes| *bytes > 0).or(detected);
+        let host = host_memory(&config, detected);
         let free = host.map(|host| host.saturating_sub(in_use));
         if limit == 0 {
             let is_host_full = host.is_some_and(|host| in_use > host - host / HOST_RESERVE_PARTS);
@@ -62,7 +62,17 @@ pub(crate) fn memory_probe(
     })
 }
 
+/// `host-memory`, or else what the process has `detected`.
+fn host_memory(config: &Config, detected: Option<u64>) -> Option<u64> {
+    Some(config.host_memory()).filter(|bytes| *bytes > 0).or(detected)
+}
+
 impl Node {
+    /// The bytes that this node may use, if that is known.
+    pub(crate) fn host_memory(&self) -> Option<u64> {
+        host_memory(&self.config, self.process.host_memory)
+    }
+
     /// The memory that is not live data, for each owner.
     #[must_use]
     pub fn memory_by_owner(&self) -> Vec<(&'static str, u64)> {
