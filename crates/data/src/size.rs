@@ -79,9 +79,9 @@ impl Value {
             Self::SortedSet(set) => Size::new(set.len(), set.member_bytes(), SORTED_MEMBER_BYTES),
             Self::Stream(stream) => Size::of_fields(&**stream, STREAM_PART_BYTES, memory_max),
             Self::Queue(queue) => {
- let size = Size::of_fields(&**queue, JOB_BYTES, memory_max);
- Size { memory: size.memory + QUEUE_BYTES, ..size }
- }
+                let size = Size::of_fields(&**queue, JOB_BYTES, memory_max);
+                Size { memory: size.memory + QUEUE_BYTES, ..size }
+            }
             Self::Json(document) => Size::new(0, document.byte_len(), 0),
             Self::Bloom(filter) => Size::new(0, filter.byte_len(), 0),
             Self::Cuckoo(filter) => Size::new(0, filter.byte_len(), 0),

@@ -19,18 +19,25 @@ use cases::{SCALES, Scale, State, abbreviated, commands, words};
 use lines::Line;
 use quorate_keyspace::command::{Command, Flags};
 
-const RANDOM_LINES: usize = 2;
+const RANDOM_LINES: usize = 1;
 const PIPELINE_LENGTHS: [usize; 2] = [20, 200];
-const LOOP_STEPS: u64 = 4_000_000;
+const LOOP_STEPS: u64 = 2_000_000;
 const LOOP: &str = "EVAL local~call=redis.pcall~while~true~do~call(unpack(ARGV))~end 0";
 
-/// Applies an entry, and returns the nanoseconds. Callgrind finds this function by its name.
+/// Applies an entry. Callgrind finds this function by its name.
 #[inline(never)]
-#[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "a benchmark needs a clock")]
-fn measured(state: &mut State, payload: &[u8]) -> u128 {
-    let start = std::time::Instant::now();
+fn measured(state: &mut State, payload: &[u8]) {
     state.apply(payload);
-    start.elapsed().as_nanos()
+}
+
+/// The CPU time of this thread.
+#[allow(clippy::disallowed_methods, reason = "a benchmark needs a clock")]
+fn cpu_nanoseconds() -> u64 {
+    // The kernel updates the figure when it schedules.
+    std::thread::yield_now();
+    let figures =
+        std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux reports the time of a thread");
+    figures.split(' ').next().and_then(|text| text.parse().ok()).expect("the first figure is a number")
 }
 
 /// The entries that measure a line in a mode, each with its label.
@@ -41,8 +48,7 @@ fn entries(mode: &str, command: &Command, line: &Line) -> Vec<(String, Vec<Line>
             PIPELINE_LENGTHS.map(|length| (format!("pipeline-{length}"), vec![line.clone(); length])).into()
         }
         "loops" if command.flags.contains(Flags::NOSCRIPT) => Vec::new(),
-        // The fastest of several runs is the least disturbed.
-        "loops" => vec![(mode.to_owned(), vec![[words(LOOP), line.clone()].concat()]); 2],
+        "loops" => vec![(mode.to_owned(), vec![[words(LOOP), line.clone()].concat()])],
         _ => panic!("commands|pipelines|loops [PART_OF_A_NAME]"),
     }
 }
@@ -66,7 +72,9 @@ fn run(mode: &str, filter: &str, scale: Scale) {
         for line in lines {
             for (label, lines) in entries(mode, command, &line) {
                 let payload = state.payload(&lines);
-                let ns = measured(&mut state, &payload);
+                let start = cpu_nanoseconds();
+                measured(&mut state, &payload);
+                let ns = cpu_nanoseconds() - start;
                 let steps = state.keyspace.entry_steps();
                 println!("{label}\t{}\t{steps}\t{ns}\t{}", scale.name, abbreviated(&line));
                 if command.is_write() {

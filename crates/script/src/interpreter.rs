@@ -138,7 +138,7 @@ impl Interpreter {
         Ok(())
     }
 
-    /// Loads a library and returns the functions that it registers.
+    /// Loads a library and returns the functions that it registers. `steps` gets the steps that this has taken.
     ///
     /// # Errors
     /// The outer error is the compiler's message. The inner error is raised by the library.
@@ -146,6 +146,7 @@ impl Interpreter {
         &mut self,
         code: &Code<'_>,
         memory: usize,
+        steps: &mut u64,
     ) -> Result<Result<Vec<RegisteredFunction>, ScriptError>, String> {
         let mut failed = None;
         let mut no_call = |_: &[&[u8]], _: &SharedState, _: &mut Vec<u8>| {};
@@ -154,7 +155,9 @@ impl Interpreter {
             failed = result.err();
             Ok(())
         })?;
-        let registered = vm.as_deref().unwrap_or(&self.vm).registered();
+        let vm = vm.as_deref().unwrap_or(&self.vm);
+        *steps = vm.steps();
+        let registered = vm.registered();
         Ok(failed.map_or(Ok(registered), Err))
     }
 

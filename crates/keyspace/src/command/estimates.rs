@@ -8,9 +8,9 @@ use quorate_data::size::{HASHED_MEMBER_BYTES, SORTED_MEMBER_BYTES, Size};
 use quorate_data::types::string::STRING_BYTES_MAX;
 use quorate_data::value::Value;
 
-use super::{Props, group_of};
-use super::cost::Inputs;
+use super::cost::{Inputs, total_len};
 use super::types::bitmaps::field::written_bits;
+use super::{Group, Props, group_of};
 use crate::state::budget::Charge;
 use crate::state::contents::COPIED_BYTES_MAX;
 
@@ -68,10 +68,19 @@ pub(crate) fn new_sorted_set(is_stored: bool, members: Size, steps: u64) -> Char
     }
 }
 
+/// The work of looking up these members in each source. A small source may have no index.
+fn lookups(members: Size, sources: &[Size]) -> u64 {
+    const COMPACT_ELEMENTS_MAX: u64 = 128;
+    let search_steps =
+        |source: &Size| if source.elements <= COMPACT_ELEMENTS_MAX { source.elements / 4 } else { 0 };
+    let steps = sources.iter().map(|source| visit(members, 2 * LOOKUP_STEPS + search_steps(source)));
+    steps.fold(0, u64::saturating_add)
+}
+
 /// The smallest source, and the work of looking up its members in all sources.
 fn intersection(sources: &[Size]) -> (Size, u64) {
     let smallest = sources.iter().copied().min_by_key(|size| size.elements).unwrap_or_default();
-    (smallest, visit(smallest, LOOKUP_STEPS).saturating_mul(sources.len() as u64))
+    (smallest, lookups(smallest, sources))
 }
 
 /// SINTER, SINTERSTORE
@@ -103,7 +112,7 @@ pub(crate) fn set_union(inputs: &Inputs<'_>) -> Charge {
 pub(crate) fn set_difference(inputs: &Inputs<'_>) -> Charge {
     let sources = inputs.sources();
     let first = sources.first().copied().unwrap_or_default();
-    let looking_up = visit(first, LOOKUP_STEPS).saturating_mul(sources.len() as u64);
+    let looking_up = lookups(first, &sources);
     new_set(inputs, first, looking_up.min(visit(total(&sources), 2 * LOOKUP_STEPS)))
 }
 
@@ -123,7 +132,7 @@ pub(crate) fn sorted_intersection(inputs: &Inputs<'_>) -> Charge {
 pub(crate) fn sorted_difference(inputs: &Inputs<'_>) -> Charge {
     let sources = inputs.sources();
     let first = sources.first().copied().unwrap_or_default();
-    let steps = visit(first, LOOKUP_STEPS).saturating_mul(sources.len() as u64);
+    let steps = lookups(first, &sources);
     new_sorted_set(inputs.command.is_write(), first, steps)
 }
 
@@ -145,7 +154,7 @@ fn unsigned(text: &[u8]) -> u64 {
 
 /// APPEND stores only its argument.
 pub(crate) fn append(inputs: &Inputs<'_>) -> Charge {
- string_edit(inputs, 0)
+    string_edit(inputs, 0)
 }
 
 pub(crate) fn setbit(inputs: &Inputs<'_>) -> Charge {
@@ -232,9 +241,9 @@ pub(crate) fn copy(inputs: &Inputs<'_>) -> Charge {
     let value = inputs.get(inputs.args[1]).filter(|value| !matches!(value, Value::Queue(_)));
     let size = value.map(Value::size).unwrap_or_default();
     // The builder of a document keeps all its parts until the end.
- let buffers = if matches!(value, Some(Value::Json(_))) { 3 } else { 1 };
- let temporary = buffers * size.memory.min(COPIED_BYTES_MAX as u64);
-    Charge { steps: size.elements * SORT_STEPS + size.bytes / 8, stored: size.memory, temporary }
+    let buffers = if matches!(value, Some(Value::Json(_))) { 3 } else { 1 };
+    let temporary = buffers * size.memory.min(COPIED_BYTES_MAX as u64);
+    Charge { steps: size.elements * SORT_STEPS + size.bytes / 4, stored: size.memory, temporary }
 }
 
 /// XREADGROUP with CLAIM may index the pending entries by their delivery time. The handler charges the entries that it delivers.
@@ -245,7 +254,8 @@ pub(crate) fn group_read(inputs: &Inputs<'_>) -> Charge {
     }
     let positions = inputs.command.key_positions(inputs.args).unwrap_or_default();
     let streams = positions.iter().filter_map(|at| inputs.get(inputs.args[*at])?.as_stream().ok());
-    let pending = streams.filter_map(|stream| Some(stream.group(group_of(inputs.args)?)?.pending_len() as u64));
+    let pending =
+        streams.filter_map(|stream| Some(stream.group(group_of(inputs.args)?)?.pending_len() as u64));
     Charge { steps: 0, stored: 0, temporary: pending.sum::<u64>() * INDEX_ENTRY_BYTES }
 }
 
@@ -263,4 +273,52 @@ pub(crate) fn populate(inputs: &Inputs<'_>) -> Charge {
     let value_len = inputs.args.get(4).map_or(0, |len| unsigned(len));
     let stored = count.saturating_mul(value_len.saturating_add(KEY_BYTES + prefix_len));
     Charge { steps: count.saturating_mul(SORT_STEPS), stored, temporary: 0 }
+}
+
+/// The further work of looking up each argument in a hash, a set or a sorted set whose compact encoding has no index. Only scripts pay
+/// for it: elsewhere the size of an entry limits the lookups.
+#[inline]
+pub(crate) fn compact_search_steps(inputs: &Inputs<'_>) -> u64 {
+    /// One step compares this many members.
+    const MEMBERS_PER_STEP: u64 = 2;
+    /// Less work is not worth a lookup of the key.
+    const STEPS_MIN: u64 = 600;
+    let rules = &inputs.keyspace.settings.rules;
+    let members_max = match inputs.command.group {
+        Group::Hash => rules.hash_entries_max,
+        Group::Set => rules.set_entries_max,
+        Group::SortedSet | Group::Geo => rules.zset_entries_max,
+        _ => return 0,
+    };
+    let lookups = inputs.args.len().saturating_sub(2) as u64;
+    if lookups * members_max as u64 / MEMBERS_PER_STEP < STEPS_MIN {
+        return 0;
+    }
+    let compact = inputs.get(inputs.args[1]).filter(|value| value.encoding() == "listpack");
+    compact.map_or(0, |value| lookups * value.member_count() as u64 / MEMBERS_PER_STEP)
+}
+
+/// The work of parsing and adding these numbers with extended precision. Only a long number or a large exponent needs big integers.
+pub(crate) fn float_steps(texts: &[&[u8]]) -> u64 {
+    const BIG_INTEGER_STEPS: u64 = 20_000;
+    let has_large_exponent = |text: &[u8]| {
+        let exponent = text.iter().rposition(|byte| b"eEpP".contains(byte)).map_or(&[][..], |at| &text[at..]);
+        exponent.iter().filter(|byte| byte.is_ascii_digit()).count() > 2
+    };
+    let is_large = |text: &&[u8]| text.len() > 100 || has_large_exponent(text);
+    if texts.iter().any(is_large) { BIG_INTEGER_STEPS } else { 0 }
+}
+
+/// COMMAND and its subcommands that describe the named commands, or visit all of them.
+pub(crate) fn command_table(inputs: &Inputs<'_>) -> Charge {
+    const RECORD_STEPS: u64 = 500;
+    const RECORDS: u64 = 600;
+    let named = inputs.args.len().saturating_sub(2) as u64;
+    Charge::of_steps(RECORD_STEPS * if named == 0 { RECORDS } else { named })
+}
+
+/// COMMAND LIST and ACL CAT test each command and subcommand.
+pub(crate) fn command_names(inputs: &Inputs<'_>) -> Charge {
+    const RECORDS_STEPS: u64 = 30_000;
+    Charge::of_steps(RECORDS_STEPS + RECORDS_STEPS * total_len(inputs.args) / 100)
 }

@@ -6,12 +6,13 @@
 //! | it has steps of the session, runs in a workspace, or is observed for a lost-writes file | as a dry run first |
 //! | any other | under an undo log; its replies are taken back with its changes |
 
+use quorate_data::level::{NEWEST, behaviour};
 use quorate_inject::{Bug, is_injected};
 
 use super::apply::{Host, NoHost, Replies};
 use super::batch::Step;
 use crate::command::reply::{REPLY_TOO_LARGE, Reply};
-use crate::command::{Command, CostKind};
+use crate::command::{Command, CostKind, KeyFlags, flags_by_arguments};
 use crate::state::budget::{Charge, Enforcement, Exceeded};
 use crate::state::change_capture::VALUE_BYTES_MAX;
 use crate::state::keyspace::Keyspace;
@@ -35,6 +36,11 @@ impl Forecast {
         self.arguments.steps += charge.steps;
         self.arguments.stored += charge.stored;
         match command.cost.kind {
+            // The options of SET can make it return or digest the old value.
+            CostKind::Arguments if args.len() > 3 && command.key_flags_by.is_some() => {
+                let flags = flags_by_arguments(command, args, behaviour(NEWEST));
+                self.scans += usize::from(flags.is_some_and(|flags| flags.contains(KeyFlags::RW)));
+            }
             CostKind::Arguments => {}
             CostKind::Reply => self.scans += 1,
             CostKind::Estimated(_) | CostKind::Metered | CostKind::Script => self.is_unbounded = true,

@@ -162,12 +162,19 @@ impl Keyspace {
                 let is_edit = edits && is_complete && effects.iter().all(|effect| !effect.op().is_whole());
                 (value, is_edit.then(|| (if has_replicas { effects.to_vec() } else { Vec::new() }, exact)))
             };
-            match regions.change_history(Target::Live, id, rules, || None, update) {
-                (Some(new), Some((effects, is_exact)))
-                    if record.is_some_and(|old| {
-                        old.value.kind() == new.value.kind() && !is_past(old.expire_at_ms(), now_ms)
-                    }) =>
-                {
+            let merged = regions.change_history(Target::Live, id, rules, || None, update);
+
+            let old = record.filter(|old| !is_past(old.expire_at_ms(), now_ms)).map(|old| &old.value);
+            let is_same_kind =
+                old.zip(merged.0.as_ref()).is_some_and(|(old, new)| old.kind() == new.value.kind());
+            let added = merged
+                .0
+                .as_ref()
+                .map_or(0, |new| built_bytes(&new.value))
+                .saturating_sub(old.map_or(0, built_bytes));
+            self.charge_bytes(added, 0);
+            match merged {
+                (Some(new), Some((effects, is_exact))) if is_same_kind => {
                     self.edit_from_region(id, new, &effects, is_exact);
                 }
                 (value, _) => self.put_from_region(id, value),
@@ -248,5 +255,13 @@ impl Keyspace {
             }
             None => _ = keyspace.remove(db, hash, key),
         });
+    }
+}
+
+/// The size of a value that a short effect can make large. The effects on other types contain all that they add.
+fn built_bytes(value: &Value) -> u64 {
+    match value {
+        Value::String(_) | Value::Json(_) | Value::Bloom(_) | Value::Cuckoo(_) => value.size().memory,
+        _ => 0,
     }
 }

@@ -18,6 +18,8 @@ use super::request_limits::Limits;
 const KEY_BYTES: u64 = 160;
 /// The written keys are measured again after this part of the limit has been charged, so that measuring takes amortized constant time.
 const MEASUREMENT_PARTS: u64 = 16;
+/// Estimating a command takes at most about this part of its work.
+const ESTIMATE_PARTS: u64 = 4;
 /// A request that needs more is not executed speculatively, because each worker thread would need that much.
 const SPECULATION_BYTES_MAX: u64 = 32 << 20;
 
@@ -369,7 +371,13 @@ impl Keyspace {
             return Err(Exceeded::Memory);
         }
         if !must_run && self.budget.enforcement == Enforcement::Enforced {
-            self.check(charge).inspect_err(|limit| self.budget.set_exceeded(*limit))?;
+            self.check(charge).inspect_err(|limit| {
+                self.budget.set_exceeded(*limit);
+                // An estimate may take a part of the time of its command, so refusals must add up too.
+                if *limit == Exceeded::Memory {
+                    self.budget.add_steps(charge.steps / ESTIMATE_PARTS);
+                }
+            })?;
         }
 
         let budget = &mut self.budget;

@@ -110,6 +110,7 @@ impl ReadCtx<'_> {
             // The read does no work.
             reply.set_scanned(0);
             let limit = if charge.steps > limits.steps { Exceeded::Steps } else { Exceeded::Memory };
+            self.exceeded.set(Some(limit));
             return Err(limit.command_error());
         }
         Ok(())

@@ -21,6 +21,7 @@ use quorate_inject::{Bug, is_injected};
 
 use crate::state::access_set::AllKeys;
 use crate::state::blocked_clients::{BLOCKED_BYTES_MAX, BlockRequest};
+use crate::state::budget::Exceeded;
 use crate::state::database::Database;
 use crate::state::events::NotifyFlags;
 use crate::state::keyspace::{Expiry, Keyspace, is_past};
@@ -45,6 +46,8 @@ pub struct ReadCtx<'a> {
     is_in_script: bool,
     /// The latest expiry time up to `now_ms` that the reply depends on and that the log time has not reached; 0 if none.
     needs_ms: Cell<u64>,
+    /// The limit that the read has exceeded.
+    pub(crate) exceeded: Cell<Option<Exceeded>>,
     first_key_hash: Cell<Option<u64>>,
     lookups: LookupStats,
 }
@@ -246,6 +249,7 @@ impl<'a> ReadCtx<'a> {
             is_node_local: false,
             is_outside_log: false,
             is_in_script: false,
+            exceeded: Cell::new(None),
             needs_ms,
             first_key_hash,
             lookups,

@@ -27,6 +27,7 @@ use super::invoke::panic_isolation::{INTERNAL_ERROR, contain, panic_if_injected}
 use super::reply::{Reply, ReplyKind};
 use super::{Command, Handler, WriteFn, lookup};
 use crate::state::blocked_clients::BlockRequest;
+use crate::state::budget::Exceeded;
 use crate::state::keyspace::Keyspace;
 
 type Outcome = Result<(), CommandError>;
@@ -202,6 +203,9 @@ impl ReadCtx<'_> {
             self.keyspace.count_lookups(self.lookups(), reply);
         }
         result.unwrap_or(Err(INTERNAL_ERROR)).inspect_err(|error| {
+            if *error == CommandError::REQUEST_MEMORY {
+                self.exceeded.set(Some(Exceeded::Memory));
+            }
             reply.rollback(mark);
             reply.error(error);
         })

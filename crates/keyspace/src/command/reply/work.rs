@@ -22,10 +22,10 @@ impl Reply<'_> {
     }
 
     pub(crate) fn work(&self) -> u64 {
- self.work.into()
- }
+        self.work.into()
+    }
 
-/// That work in script steps. Below cluster version 9, scripts and jobs pay for no other work of a command.
+    /// That work in script steps. Below cluster version 9, scripts and jobs pay for no other work of a command.
     pub(crate) fn script_steps(&self) -> u64 {
         8 * self.work()
     }

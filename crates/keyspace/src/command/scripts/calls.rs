@@ -6,6 +6,8 @@ use quorate_resp::Protocol;
 use quorate_script::{SharedState, put_oversized_reply};
 
 use crate::command::admission::{NOT_FROM_SCRIPTS, Route};
+use crate::command::cost::Inputs;
+use crate::command::estimates::compact_search_steps;
 use crate::command::invoke::execute::reject;
 use crate::command::invoke::meter::{CallContext, Meter};
 use crate::command::reply::Reply;
@@ -15,9 +17,9 @@ use crate::state::keyspace::Keyspace;
 const UNKNOWN_COMMAND: CommandError = CommandError::fixed("ERR Unknown Redis command called from script");
 
 /// The work that the fixed charge of a call already covers.
-const INCLUDED_STEPS: u64 = 500;
+const INCLUDED_STEPS: u64 = 250;
 /// The work of converting one line of a reply to Lua.
-const LINE_STEPS: u64 = 6;
+const LINE_STEPS: u64 = 10;
 
 /// One run of a script, as its commands see it.
 pub(super) trait Calls<'a> {
@@ -26,6 +28,9 @@ pub(super) trait Calls<'a> {
 
     /// Observes the calls.
     fn meter(&self) -> Option<&'a dyn Meter>;
+
+    /// The selected database.
+    fn db(&self) -> usize;
 
     /// The memory limit of the interpreter.
     fn memory(&self) -> usize;
@@ -92,7 +97,11 @@ pub(super) trait Calls<'a> {
         };
         let admitted = keyspace.admit_command(user, Route::Script, command, args);
         match admitted.and_then(|()| Ok(self.check_flags(command, args)?)) {
-            Ok(()) => self.call_admitted(command, args, reply),
+            Ok(()) => {
+                let search_steps = compact_search_steps(&Inputs { keyspace, command, db: self.db(), args });
+                self.call_admitted(command, args, reply);
+                reply.set_scanned(reply.scanned() + search_steps);
+            }
             Err(refusal) => reject(&refusal, command, args, CallContext::Script, reply),
         }
     }

@@ -88,7 +88,11 @@ pub(crate) fn load(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 }
 
 /// Compiles a library's source, and returns its name and its functions.
-fn read_library(keyspace: &Keyspace, code: &[u8], replace: bool) -> Result<(String, Library), CommandError> {
+fn read_library(
+    keyspace: &mut Keyspace,
+    code: &[u8],
+    replace: bool,
+) -> Result<(String, Library), CommandError> {
     if code.len() > SOURCE_BYTES_MAX {
         return Err(TOO_LARGE);
     }
@@ -98,7 +102,10 @@ fn read_library(keyspace: &Keyspace, code: &[u8], replace: bool) -> Result<(Stri
     }
     let sha = Sha::of(code);
     let mut interpreter = keyspace.scripts.take_interpreter(keyspace.level());
-    let functions = interpreter.functions_of(&code_of(code, sha), keyspace.settings.script_memory_max);
+    let memory = keyspace.settings.interpreter_bytes(keyspace.budget.limits());
+    let mut steps = 0;
+    let functions = interpreter.functions_of(&code_of(code, sha), memory, &mut steps);
+    keyspace.budget.add_steps(steps);
     keyspace.scripts.return_interpreter(interpreter);
     let functions = functions
         .map_err(compile_error)?
@@ -242,7 +249,7 @@ pub(crate) fn restore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
 
 /// Compiles the libraries of a payload, and checks them for conflicts with those that stay.
 fn new_libraries(
-    keyspace: &Keyspace,
+    keyspace: &mut Keyspace,
     sources: &[Cow<'_, [u8]>],
     policy: Policy,
 ) -> Result<BTreeMap<String, Library>, CommandError> {

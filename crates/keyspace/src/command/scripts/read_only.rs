@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use quorate_data::error::CommandError;
 use quorate_data::random::Random;
-use quorate_script::{Invocation, LogBuffer, RunOptions, Sha};
+use quorate_script::{Invocation, LogBuffer, RunOptions, ScriptError, Sha};
 
 use super::calls::{Calls, check_read_only};
 use super::functions;
@@ -16,6 +16,7 @@ use crate::command::invoke::meter::{CallContext, Meter};
 use crate::command::reply::{Reply, ReplyKind};
 use crate::command::server::connection::parse_db;
 use crate::command::{Command, Control, Flags, Handler, Nested, ScriptSource};
+use crate::state::budget::Exceeded;
 use crate::state::keyspace::Keyspace;
 
 /// A stored script or function that cannot write.
@@ -82,8 +83,18 @@ impl ReadOnlyScript<'_> {
         let (keyspace, needs_log) = (reader.keyspace, Cell::new(false));
         let (level, rules) = (keyspace.level(), &keyspace.settings);
         let memory = rules.interpreter_bytes(keyspace.read_limits());
-        let mut calls = ReadOnlyCalls { reader, memory, meter: reply.meter(), needs_log: &needs_log };
+        let exceeded = Cell::new(None);
+        let mut calls = ReadOnlyCalls {
+            reader,
+            memory,
+            meter: reply.meter(),
+            needs_log: &needs_log,
+            exceeded: &exceeded,
+        };
         let name = || self.function.map_or_else(|| self.sha.to_string(), str::to_owned);
+        let failed = |error: &ScriptError| {
+            exceeded.get().map_or_else(|| failure(error, &name()), Exceeded::script_error)
+        };
         let mut interpreter = keyspace.scripts.take_interpreter(level);
         let compiled = interpreter.run(
             &code,
@@ -91,7 +102,7 @@ impl ReadOnlyScript<'_> {
             RunOptions { seed: reader.seed, steps: rules.script_steps_max, memory },
             &mut |args, shared, out| calls.call(args, shared, out),
             Some(lines),
-            &mut |result| put_result(result, ReplyKind::Read, level, &|error| failure(error, &name()), reply),
+            &mut |result| put_result(result, ReplyKind::Read, level, &failed, reply),
         );
         reply.set_scanned(interpreter.steps());
         keyspace.scripts.return_after_read(interpreter);
@@ -106,6 +117,7 @@ struct ReadOnlyCalls<'a> {
     memory: usize,
     meter: Option<&'a dyn Meter>,
     needs_log: &'a Cell<bool>,
+    exceeded: &'a Cell<Option<Exceeded>>,
 }
 
 impl<'a> Calls<'a> for ReadOnlyCalls<'a> {
@@ -115,6 +127,14 @@ impl<'a> Calls<'a> for ReadOnlyCalls<'a> {
 
     fn meter(&self) -> Option<&'a dyn Meter> {
         self.meter
+    }
+
+    fn db(&self) -> usize {
+        self.reader.db
+    }
+
+    fn has_exceeded_limit(&self) -> bool {
+        self.exceeded.get().is_some()
     }
 
     fn memory(&self) -> usize {
@@ -129,14 +149,16 @@ impl<'a> Calls<'a> for ReadOnlyCalls<'a> {
         let Reader { keyspace, db, seed, .. } = self.reader;
         self.reader.seed = Random::for_command(seed, 1, 0);
         let begun = reply.begin();
+        let context = self.reader.context(args).in_script();
         if matches!(command.handler, Handler::Write(_) | Handler::SessionOrWrite(_))
             || keyspace.needs_unavailable_keys(command, args)
-            || self.reader.context(args).in_script().invoke(command, reply).is_some()
+            || context.invoke(command, reply).is_some()
         {
             self.needs_log.set(true);
             // No client sees this error.
             return reply.error(&CommandError::SYNTAX);
         }
+        self.exceeded.set(context.exceeded.get());
         self.report_call(db, command, args, reply);
         reply.end(begun, command, args, CallContext::Script, 0);
         if command.control == Control::Select {

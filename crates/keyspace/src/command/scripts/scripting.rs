@@ -213,6 +213,7 @@ pub(crate) fn run(
     let ran = interpreter.run(code, job, run, &mut call, lines.as_mut(), &mut |result| {
         put_result(result, kind.get(), level, &failed, reply)
     });
+    let steps = if ran.is_ok() { interpreter.steps() } else { 0 };
     if let Err(message) = ran {
         reply.error(&not_compiled(message));
     }
@@ -220,9 +221,9 @@ pub(crate) fn run(
     ctx.sleep(sleep_ms);
     if level.charges_commands {
         let budget = &mut ctx.keyspace.budget;
-        budget.add_steps(interpreter.steps());
+        budget.add_steps(steps);
         match failure.get() {
-            Some(_) if interpreter.steps() >= run.steps => budget.set_exceeded(Exceeded::ScriptSteps),
+            Some(_) if steps >= run.steps => budget.set_exceeded(Exceeded::ScriptSteps),
             Some(Failure { is_out_of_memory: true }) => budget.set_exceeded(Exceeded::ScriptMemory),
             _ => {}
         }
@@ -385,6 +386,10 @@ impl<'a> Calls<'a> for ScriptCalls<'a> {
 
     fn meter(&self) -> Option<&'a dyn Meter> {
         self.meter
+    }
+
+    fn db(&self) -> usize {
+        self.db
     }
 
     fn memory(&self) -> usize {

@@ -11,7 +11,7 @@ use crate::state::budget::Charge;
 use crate::state::keyspace::Keyspace;
 
 /// The work for one argument: about that of adding a member to a large set.
-const ARGUMENT_STEPS: u16 = 16;
+const ARGUMENT_STEPS: u16 = 24;
 /// The memory of one stored argument, beside its bytes.
 const ARGUMENT_BYTES: u16 = 48;
 

@@ -19,7 +19,7 @@ pub(super) static COMMANDS: &[Command] = &[container(ACL, "acl", flags!(), ACL_S
     .summary("Container for commands about users and what they may do.")];
 
 static ACL_SUBCOMMANDS: &[Command] = &[
-    read(ACL, "acl|cat", -2, OPEN, Cost::REPLY, acl::cat)
+    read(ACL, "acl|cat", -2, OPEN, Cost::estimated(estimates::command_names), acl::cat)
         .since("6.0.0")
         .summary("Lists the categories of commands, or the commands of one.")
         .arguments(&[arg("category", "string").optional()])

@@ -35,12 +35,19 @@ pub(super) static COMMANDS: &[Command] = &[
             "Takes a snapshot on this node, like those that it takes automatically. `LASTSAVE` shows when \
              it is done.",
         ),
-    connection(COMMAND, "command", -1, flags!(LOADING STALE), Cost::REPLY, introspect::command)
-        .subcommands(COMMAND_SUBCOMMANDS)
-        .since("2.8.13")
-        .complexity("O(N) in the number of commands")
-        .summary("Describes all commands.")
-        .tips(&["nondeterministic_output_order"]),
+    connection(
+        COMMAND,
+        "command",
+        -1,
+        flags!(LOADING STALE),
+        Cost::estimated(estimates::command_table),
+        introspect::command,
+    )
+    .subcommands(COMMAND_SUBCOMMANDS)
+    .since("2.8.13")
+    .complexity("O(N) in the number of commands")
+    .summary("Describes all commands.")
+    .tips(&["nondeterministic_output_order"]),
     container(SERVER, "config", flags!(), CONFIG_SUBCOMMANDS)
         .since("2.0.0")
         .summary("Container for commands about parameters."),
@@ -153,12 +160,19 @@ static COMMAND_SUBCOMMANDS: &[Command] = &[
     connection(COMMAND, "command|count", 2, flags!(LOADING STALE), Cost::REPLY, introspect::command_count)
         .since("2.8.13")
         .summary("Counts the commands."),
-    connection(COMMAND, "command|docs", -2, flags!(LOADING STALE), Cost::REPLY, introspect::command_docs)
-        .since("7.0.0")
-        .complexity("O(N) in the number of commands asked for")
-        .summary("Documents commands.")
-        .tips(&["nondeterministic_output_order"])
-        .arguments(&[arg("command-name", "string").optional().multiple()]),
+    connection(
+        COMMAND,
+        "command|docs",
+        -2,
+        flags!(LOADING STALE),
+        Cost::estimated(estimates::command_table),
+        introspect::command_docs,
+    )
+    .since("7.0.0")
+    .complexity("O(N) in the number of commands asked for")
+    .summary("Documents commands.")
+    .tips(&["nondeterministic_output_order"])
+    .arguments(&[arg("command-name", "string").optional().multiple()]),
     connection(
         COMMAND,
         "command|getkeys",
@@ -186,27 +200,41 @@ static COMMAND_SUBCOMMANDS: &[Command] = &[
     connection(COMMAND, "command|help", 2, flags!(LOADING STALE), Cost::REPLY, introspect::command_help)
         .since("5.0.0")
         .summary("Lists the subcommands."),
-    connection(COMMAND, "command|info", -2, flags!(LOADING STALE), Cost::REPLY, introspect::command_info)
-        .since("2.8.13")
-        .complexity("O(N) in the number of commands asked for")
-        .summary("Describes commands.")
-        .tips(&["nondeterministic_output_order"])
-        .arguments(&[arg("command-name", "string").optional().multiple()]),
-    connection(COMMAND, "command|list", -2, flags!(LOADING STALE), Cost::REPLY, introspect::command_list)
-        .since("7.0.0")
-        .complexity("O(N) in the number of commands")
-        .summary("Lists the names of commands.")
-        .tips(&["nondeterministic_output_order"])
-        .arguments(&[one_of(
-            "filterby",
-            &[
-                arg("module-name", "string").after("MODULE"),
-                arg("category", "string").after("ACLCAT"),
-                arg("pattern", "pattern").after("PATTERN"),
-            ],
-        )
-        .after("FILTERBY")
-        .optional()]),
+    connection(
+        COMMAND,
+        "command|info",
+        -2,
+        flags!(LOADING STALE),
+        Cost::estimated(estimates::command_table),
+        introspect::command_info,
+    )
+    .since("2.8.13")
+    .complexity("O(N) in the number of commands asked for")
+    .summary("Describes commands.")
+    .tips(&["nondeterministic_output_order"])
+    .arguments(&[arg("command-name", "string").optional().multiple()]),
+    connection(
+        COMMAND,
+        "command|list",
+        -2,
+        flags!(LOADING STALE),
+        Cost::estimated(estimates::command_names),
+        introspect::command_list,
+    )
+    .since("7.0.0")
+    .complexity("O(N) in the number of commands")
+    .summary("Lists the names of commands.")
+    .tips(&["nondeterministic_output_order"])
+    .arguments(&[one_of(
+        "filterby",
+        &[
+            arg("module-name", "string").after("MODULE"),
+            arg("category", "string").after("ACLCAT"),
+            arg("pattern", "pattern").after("PATTERN"),
+        ],
+    )
+    .after("FILTERBY")
+    .optional()]),
 ];
 
 static CONFIG_SUBCOMMANDS: &[Command] = &[

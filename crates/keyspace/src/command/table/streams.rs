@@ -62,7 +62,7 @@ pub(super) static COMMANDS: &[Command] = &[
         -6,
         flags!(WRITE FAST),
         EDIT.change(Change::DeletePending),
-        Cost::REPLY.stores_nothing(),
+        Cost::REPLY.per_argument(256, 0),
         delete::xackdel,
     )
     .level(6)
@@ -85,7 +85,7 @@ pub(super) static COMMANDS: &[Command] = &[
         -5,
         flags!(WRITE DENYOOM FAST),
         EDIT.change(Change::AddEntry),
-        Cost::ARGUMENTS.per_argument(16, 96),
+        Cost::ARGUMENTS.per_argument(24, 96),
         streams::xadd,
     )
     .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
@@ -155,7 +155,7 @@ pub(super) static COMMANDS: &[Command] = &[
         -6,
         flags!(WRITE FAST),
         EDIT.change(Change::UpdatePending),
-        Cost::METERED,
+        Cost::METERED.per_argument(512, 48),
         claim::xclaim,
     )
     .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
@@ -183,7 +183,7 @@ pub(super) static COMMANDS: &[Command] = &[
         -3,
         flags!(WRITE FAST),
         EDIT.change(Change::DeleteEntries),
-        Cost::REMOVAL.per_argument(64, 0),
+        Cost::REMOVAL.per_argument(256, 0),
         streams::xdel,
     )
     .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
@@ -198,7 +198,7 @@ pub(super) static COMMANDS: &[Command] = &[
         -5,
         flags!(WRITE FAST),
         EDIT.change(Change::DeletePending),
-        Cost::REPLY.stores_nothing(),
+        Cost::REPLY.per_argument(256, 0),
         delete::xdelex,
     )
     .level(6)
@@ -234,7 +234,7 @@ pub(super) static COMMANDS: &[Command] = &[
         -7,
         flags!(WRITE FAST),
         EDIT.change(Change::UpdatePending),
-        Cost::ARGUMENTS,
+        Cost::ARGUMENTS.per_argument(256, 48),
         claim::xnack,
     )
     .level(6)
@@ -347,7 +347,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("entries-added", "integer").after("ENTRIESADDED").optional(),
             arg("max-deleted-id", "string").after("MAXDELETEDID").optional(),
         ]),
-    read(STREAM, "xsub", -3, flags!(READONLY BLOCKING), Cost::REPLY, subscribe::xsub)
+    read(STREAM, "xsub", -3, flags!(READONLY BLOCKING), Cost::REPLY.per_argument(256, 48), subscribe::xsub)
         .or_block(EDIT, subscribe::xsub_or_block)
         .level(6)
         .blocks(subscribe::has_block_option)
@@ -410,7 +410,7 @@ static XGROUP_SUBCOMMANDS: &[Command] = &[
         -5,
         flags!(WRITE DENYOOM),
         EDIT,
-        Cost::ARGUMENTS.per_argument(16, 128),
+        Cost::ARGUMENTS.per_argument(24, 128),
         groups::create,
     )
     .keys(&[range(2, 0, 1, key_flags!(RW INSERT))])
@@ -430,7 +430,7 @@ static XGROUP_SUBCOMMANDS: &[Command] = &[
         5,
         flags!(WRITE DENYOOM),
         EDIT,
-        Cost::ARGUMENTS.per_argument(16, 128),
+        Cost::ARGUMENTS.per_argument(24, 128),
         groups::create_consumer,
     )
     .keys(&[range(2, 0, 1, key_flags!(RW INSERT))])

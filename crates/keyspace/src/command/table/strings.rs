@@ -28,13 +28,21 @@ const DELETE_IF: Effects = Effects::VALUE.options(Options::From(2));
 const DELETE_IF_EQUAL: Effects = Effects::VALUE.options(Options::Implied("IFEQ"));
 
 pub(super) static COMMANDS: &[Command] = &[
-    write(STRING, "append", 3, flags!(WRITE DENYOOM FAST), APPEND, Cost::estimated(estimates::append), strings::append)
-        .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
-        .props(props!(ADDITIVE STORES_MUCH))
-        .since("2.0.0")
-        .complexity("O(N) in the number of bytes added")
-        .summary("Adds bytes to the end of a string.")
-        .arguments(&[key("key", 0), arg("value", "string")]),
+    write(
+        STRING,
+        "append",
+        3,
+        flags!(WRITE DENYOOM FAST),
+        APPEND,
+        Cost::estimated(estimates::append),
+        strings::append,
+    )
+    .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+    .props(props!(ADDITIVE STORES_MUCH))
+    .since("2.0.0")
+    .complexity("O(N) in the number of bytes added")
+    .summary("Adds bytes to the end of a string.")
+    .arguments(&[key("key", 0), arg("value", "string")]),
     write(
         STRING,
         "cl.throttle",

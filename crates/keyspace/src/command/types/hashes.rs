@@ -10,6 +10,7 @@ use smallvec::SmallVec;
 
 use super::random_members::{Count, Picks};
 use super::scan::{self, Cursor, ScanOptions};
+use crate::command::estimates::float_steps;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::state::events::NotifyFlags;
@@ -193,12 +194,14 @@ pub(crate) fn hincrby(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
 /// `HINCRBYFLOAT key field increment`
 pub(crate) fn hincrbyfloat(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (field, by, rules) = (ctx.arg(2), ctx.arg(3), ctx.rules());
+    reply.set_scanned(float_steps(&[by]));
     // The increment is validated before the key is looked up.
     increment_by_float(b"0", by).map_err(|error| match error {
         IncrementError::NotAFloat => CommandError::NOT_A_FLOAT,
         IncrementError::NotFinite => NOT_FINITE,
     })?;
     let value = ctx.get_hash(ctx.arg(1))?.and_then(|hash| hash.get(&rules, field)).unwrap_or(b"0");
+    reply.set_scanned(float_steps(&[value, by]));
     let sum = increment_by_float(value, by).map_err(|error| match error {
         IncrementError::NotAFloat => HASH_VALUE_NOT_A_FLOAT,
         IncrementError::NotFinite => CommandError::NAN_OR_INFINITY,

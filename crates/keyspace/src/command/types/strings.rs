@@ -13,7 +13,7 @@ use quorate_data::number::{I64_TEXT_BYTES_MAX, IncrementError, increment_by_floa
 use quorate_data::types::string::{STRING_BYTES_MAX, Str};
 
 use super::blocking::parse_timeout_ms;
-use crate::command::estimates::BYTES_PER_STEP;
+use crate::command::estimates::{BYTES_PER_STEP, float_steps};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::state::events::NotifyFlags;
@@ -597,6 +597,7 @@ pub(crate) fn incrbyfloat(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outc
     let key = ctx.arg(1);
     let mut scratch = [0; I64_TEXT_BYTES_MAX];
     let value = ctx.get_string(key)?.map_or(b"0".as_slice(), |string| string.bytes(&mut scratch));
+    reply.set_scanned(float_steps(&[value, ctx.arg(2)]));
     let sum = increment_by_float(value, ctx.arg(2)).map_err(|error| match error {
         IncrementError::NotAFloat => CommandError::NOT_A_FLOAT,
         IncrementError::NotFinite => CommandError::NAN_OR_INFINITY,

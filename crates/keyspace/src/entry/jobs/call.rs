@@ -80,10 +80,12 @@ impl Keyspace {
             let (number, due_ms) = (job.number, job.due_ms);
             self.due_calls.insert(call.user(), (db, key.into()), number, due_ms);
         }
-        let steps = self.scripts.take_steps();
-        let estimate =
-            steps.saturating_add(job.task.text.len() as u64 / 16).saturating_add(call.meter.steps(self));
-        if self.level().charges_commands { estimate.max(self.budget.charged().steps) } else { estimate }
+        let script_steps = self.scripts.take_steps();
+        let text_steps = job.task.text.len() as u64 / 16;
+        if self.level().charges_commands {
+            return text_steps + self.budget.charged().steps;
+        }
+        script_steps.saturating_add(text_steps).saturating_add(call.meter.steps(self))
     }
 
     /// The command line of a job, and the reason if it is not admitted. Below cluster version 7 only its execution checks it.

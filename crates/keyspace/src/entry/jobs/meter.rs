@@ -58,7 +58,7 @@ impl JobMeter {
         keyspace.reports.append(&self.reports);
     }
 
-    /// The work of the heavy commands in script steps, estimated from the sizes that their keys have now.
+    /// Below cluster version 9: the work of the heavy commands in script steps, estimated from the sizes that their keys have now.
     pub(super) fn steps(&self, keyspace: &Keyspace) -> u64 {
         let steps = |((db, key), uses): (&Scope, &u64)| {
             let steps = match key {

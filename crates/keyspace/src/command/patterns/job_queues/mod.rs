@@ -45,6 +45,9 @@ const COUNT_MAX: u64 = 1000;
 /// The maximum number of jobs that `*` selects. Other commands wait while they are changed.
 const ALL_MAX: usize = 10_000;
 
+/// The work of finding the next time of a CRON schedule, which may be years ahead.
+const CRON_STEPS: u64 = 5000;
+
 const TOO_LONG: CommandError = CommandError::fixed("ERR a job and its name have at most 1 MiB");
 const FULL: CommandError = CommandError::fixed("OVERLOADED the queue has as many jobs as MAXLEN allows");
 const NO_SCHEDULE: CommandError = CommandError::fixed(
@@ -97,7 +100,7 @@ impl Keyspace {
 fn queue_of<'a>(ctx: &'a mut WriteCtx<'_>, key: &[u8]) -> Result<&'a mut Queue, CommandError> {
     if ctx.get_queue(key)?.is_none() {
         ctx.keyspace.charge_bytes(QUEUE_BYTES, 0);
-ctx.set(key, Value::Queue(Box::default()), Expiry::Clear);
+        ctx.set(key, Value::Queue(Box::default()), Expiry::Clear);
     }
     ctx.modify_queue(key)?.ok_or(NO_QUEUE)
 }
@@ -134,6 +137,7 @@ pub(crate) fn qadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (mut how, mut zone, mut after, mut delayed_to) = (Adding::default(), None, Vec::new(), None);
     let level = ctx.keyspace.level();
     let has_workflows = level.supports_job_workflows;
+    let mut schedules = 0;
     let mut job = Job::new(b"", Task { text: ctx.arg(2).into(), ..Task::default() }, now_ms);
     let mut options = ctx.args.get(3..).unwrap_or_default().iter();
     while let Some(option) = options.next() {
@@ -158,6 +162,8 @@ pub(crate) fn qadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
                     }
                     option if is(option, "EVERY") || is(option, "CRON") => {
                         let is_number = value.iter().all(u8::is_ascii_digit);
+                        schedules += u64::from(!is_number);
+                        reply.set_scanned(schedules * CRON_STEPS);
                         job.due_ms = schedule(value, level)?.next(now_ms).ok_or(NO_SCHEDULE)?;
                         if is_number != is(option, "EVERY") {
                             return Err(NO_SCHEDULE);

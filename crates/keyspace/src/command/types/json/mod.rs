@@ -12,8 +12,6 @@ use crate::command::estimates::PATH_STEP_BYTES;
 use crate::command::reply::Reply;
 use crate::state::request_limits::Limits;
 
-
-
 type Outcome<T = ()> = Result<T, CommandError>;
 
 const NO_SUCH_PATH: CommandError = CommandError::fixed("ERR Path does not exist");

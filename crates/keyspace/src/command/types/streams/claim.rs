@@ -375,4 +375,4 @@ pub(crate) fn xnack(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 /// The number of pending entries examined for each one requested.
 const ATTEMPTS: usize = 10;
 /// The work of finding an entry, which scans its node.
-const ENTRY_LOOKUP_STEPS: u64 = 64;
+pub(super) const ENTRY_LOOKUP_STEPS: u64 = 256;

@@ -383,6 +383,7 @@ pub(crate) fn read_in_group(ctx: &mut WriteCtx<'_>, args: &ReadArgs<'_>, reply: 
     let Some(group) = args.group else { return Err(CommandError::SYNTAX) };
     let (now_ms, mut shares) = (ctx.time_ms(), Vec::new());
     let most = super::claim::deliveries_max(ctx.keyspace.level());
+    let mut looked_up = 0;
     let open = reply.open();
     let (mut served, mut budget) = (0, args.budget);
     for (n, (key, &from)) in args.keys.iter().zip(&args.from).enumerate() {
@@ -399,6 +400,9 @@ pub(crate) fn read_in_group(ctx: &mut WriteCtx<'_>, args: &ReadArgs<'_>, reply: 
                 From::After(id) => deliver_history(stream, group, id, args.count, &mut budget, reply),
             };
         }
+        looked_up += delivery.again.len() + delivery.claimed.len();
+        reply.set_scanned(looked_up as u64 * super::claim::ENTRY_LOOKUP_STEPS);
+
         // Each stream gets its own copy of the name of the consumer.
         let pending = if group.no_ack { 0 } else { delivery.new.len() as u64 };
         ctx.keyspace.charge_bytes(pending * STREAM_PART_BYTES + group.consumer.len() as u64, 0);

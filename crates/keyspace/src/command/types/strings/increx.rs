@@ -7,6 +7,7 @@ use quorate_data::number::{Extended, parse_i64};
 use quorate_data::types::string::Str;
 
 use super::{Outcome, TtlOption, is_expired};
+use crate::command::estimates::float_steps;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
 use crate::state::events::NotifyFlags;
@@ -196,6 +197,9 @@ impl<'a> Options<'a> {
 
 /// `INCREX key [BYINT n | BYFLOAT x] [LBOUND n] [UBOUND n] [SATURATE] [EX s | PX ms | EXAT s | PXAT ms | PERSIST] [ENX]`
 pub(crate) fn increx(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
+    let value = ctx.peek(ctx.arg(1)).and_then(|value| value.as_string().ok()?.as_slice()).unwrap_or_default();
+    reply.set_scanned(float_steps(&[value]).max(float_steps(&ctx.args[2..])));
+
     if !ctx.keyspace.level().follows_redis_8_8 {
         return level6::increx(ctx, reply);
     }
