@@ -29,6 +29,32 @@ impl Queue {
         self.jobs.range(at..self.jobs.len()).map(|job| &**job)
     }
 
+    /// Like [`Self::jobs_from`], for dead-letter jobs. It may skip the others.
+    pub fn maybe_dead_from(&self, number: u64) -> impl Iterator<Item = &Job> {
+        self.candidates_from(&self.dead_letters, number)
+    }
+
+    /// Like [`Self::jobs_from`], for [stuck](Self::is_stuck) sagas. It may skip the other jobs.
+    pub fn maybe_stuck_from(&self, number: u64) -> impl Iterator<Item = &Job> {
+        self.candidates_from(&self.compensating, number)
+    }
+
+    /// At least the jobs of an index, from a number on and in order. An index is not ordered by number, so it is sorted only after a scan
+    /// of the same cost. A caller that finds enough jobs in the scan never pays for that.
+    fn candidates_from<'a>(&'a self, index: &'a JobIndex, number: u64) -> impl Iterator<Item = &'a Job> {
+        let start = self.jobs.position(|job| job.number < number);
+        let end = self.jobs.len().min(start + index.len());
+        let scanned = self.jobs.range(start..end).map(|job| &**job);
+
+        let rest = self.jobs.get(end).into_iter().flat_map(|first| {
+            let mut numbers = Vec::from_iter(index.iter().map(|(_, number)| *number));
+            numbers.retain(|number| *number >= first.number);
+            numbers.sort_unstable();
+            numbers
+        });
+        scanned.chain(rest.filter_map(|number| self.job(number)))
+    }
+
     pub(super) fn link(&mut self, job: &Job) {
         reads(job).for_each(|entry| add(&mut self.readers, entry));
         job.request.iter().for_each(|request| add(&mut self.requests, (request.0.get(), job.number)));

@@ -51,7 +51,13 @@ pub(crate) fn qinfo(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             let wanted = known.find(|name| is(state, name)).ok_or(NO_STATE)?;
             let has_state = |job: &&Job| state_of(queue, job, now) == *wanted;
             let from = number(cursor, i64::MAX as u64)?;
-            let mut found: Vec<&Job> = queue.jobs_from(from).filter(has_state).take(count + 1).collect();
+            // A few failed jobs may be among a million others.
+            let candidates: Box<dyn Iterator<Item = &Job>> = match *wanted {
+                "dead" => Box::new(queue.maybe_dead_from(from)),
+                "stuck" => Box::new(queue.maybe_stuck_from(from)),
+                _ => Box::new(queue.jobs_from(from)),
+            };
+            let mut found: Vec<&Job> = candidates.filter(has_state).take(count + 1).collect();
             let next = if found.len() > count { found.pop().map_or(0, |job| job.number) } else { 0 };
             reply.array(2);
             reply.bulk(next.to_string().as_bytes());
