@@ -46,8 +46,8 @@ def slow_disk(ms: float) -> list[str]:
             "-e", f"inject={calls}:delay_exit={round(ms * 1000)}"]  # fmt: skip
 
 
-def wait(port: int, what: str, check: Callable[[socket.socket], bool]) -> None:
-    deadline = time.time() + 30
+def wait(port: int, what: str, check: Callable[[socket.socket], bool], seconds: float = 30) -> None:
+    deadline = time.time() + seconds
     while time.time() < deadline:
         try:
             with socket.create_connection(("127.0.0.1", port), 1) as s:
