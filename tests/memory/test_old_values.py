@@ -8,7 +8,7 @@ from cluster import HTTP_OFFSET, eventually
 
 MB = 1 << 20
 OWNERS = {"lazy_free", "history", "read_snapshots", "snapshot_scans", "region_checkpoints", "forwarded_replies"}
-OWNERS |= {"search_queries", "search_backlog"}
+OWNERS |= {"search_queries", "search_backlog", "excess_bookkeeping"}
 
 
 def metrics(node):

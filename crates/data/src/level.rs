@@ -113,6 +113,11 @@ pub struct Behaviour {
     pub has_module_types: bool,
     /// Search indexes can be defined, and flushes drop their definitions.
     pub has_search: bool,
+    /// ONCE sessions, cache leases, blocked commands, scripts and users are each limited to a share of `maxmemory`.
+    pub bounds_bookkeeping: bool,
+    /// A change of a stream retries only one of the equal group readers that find nothing, and ACL SETUSER checks the cache leases only
+    /// if its user has any.
+    pub skips_unaffected_state: bool,
 }
 
 impl Behaviour {
@@ -169,6 +174,8 @@ impl Behaviour {
             identifies_jobs: eight,
             has_module_types: eight,
             has_search: eight,
+            bounds_bookkeeping: level >= 9,
+            skips_unaffected_state: level >= 9,
         }
     }
 }

@@ -662,6 +662,18 @@ ProxyRepeatsWrites,
     LazyFreeUnbounded,
     /// The nodes that a write copies from a shared collection are not counted (R202).
     CopiedNodesUncounted,
+    /// ONCE sessions, cache leases, blocked commands, scripts and users ignore `maxmemory` (R215).
+    BookkeepingUnbounded,
+    /// All bookkeeping counts towards `maxmemory`, so that it can evict every key (R215).
+    BookkeepingEvictsAllKeys,
+    /// Each change of a queue looks up all jobs for which clients wait (R216).
+    AllAwaitedJobsChecked,
+    /// A client in QWAIT is not checked if its job was added and removed within one entry (R216).
+    NewWaiterUnchecked,
+    /// Each change of a stream retries all blocked readers of its groups (R216).
+    AllGroupReadersRetried,
+    /// A change of a stream serves only one of the equal readers of a group, although entries are left (R216).
+    OneGroupReaderServed,
     /// A command of a later cluster version is known to apply, although older binaries lack it (R84).
     LaterCommandVisible,
     /// A write to many matches of a JSONPath weighs as little as a write to one (R202).

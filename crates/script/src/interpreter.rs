@@ -96,6 +96,11 @@ impl Interpreter {
         self.compiled.len() > COMPILED_MAX || self.vm.clean_bytes() > CLEAN_BYTES_MAX
     }
 
+    /// The memory of the Lua state, with its garbage.
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.vm.used_bytes()
+    }
+
     /// Compiles `code` ahead of a run.
     ///
     /// # Errors

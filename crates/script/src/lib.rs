@@ -7,6 +7,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `interpreter`, `vm`, `pool` | script execution, the sandboxed Lua state, and the per-thread pool of interpreters |
+//! | `sources`, `function_libraries` | the cached scripts and the function libraries, with their memory |
 //! | `budget` | the step budget and the state of a run |
 //! | `redis`, `calls`, `convert`, `log` | the `redis` table, command calls, reply conversion, and `redis.log` |
 //! | `libraries`, `math`, `power` | `cjson`, `cmsgpack`, `bit`, `struct`, string patterns, and deterministic math |
@@ -17,6 +18,7 @@ mod budget;
 mod calls;
 mod convert;
 mod errors;
+mod function_libraries;
 mod interpreter;
 mod libraries;
 mod log;
@@ -25,6 +27,7 @@ pub(crate) mod pool;
 mod power;
 mod redis;
 mod sha;
+mod sources;
 mod vm;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -35,6 +38,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use quorate_data::level::Behaviour;
 
 use pool::InterpreterSlot;
+use sources::{Source, Sources, source_bytes};
 
 pub use mlua;
 
@@ -44,6 +48,7 @@ pub use self::{
     calls::put_oversized_reply,
     convert::ordered_len,
     errors::ScriptError,
+    function_libraries::Libraries,
     interpreter::{Code, Interpreter, Invocation},
     log::LogBuffer,
     redis::FLAGS,
@@ -63,18 +68,20 @@ pub const SOURCE_BYTES_MAX: usize = 16 << 20;
 /// The script cache, the function libraries, and the interpreter that runs them.
 #[derive(Debug, Default)]
 pub struct Scripts {
-    sources: BTreeMap<Sha, Source>,
+    sources: Sources,
     /// The scripts from EVAL, in eviction order.
     evaluated: VecDeque<Sha>,
     /// The undo log of the script cache, while changes can be rolled back.
     undo_log: Option<Vec<UndoRecord>>,
     /// The function libraries, by name.
-    pub libraries: BTreeMap<String, Library>,
+    pub libraries: Libraries,
     /// Whether a source that [names a search](names_search) has been cached. This is not replicated state.
     has_cached_search: bool,
     /// The most recently looked-up sources with their SHA-1. This is not replicated state.
     recent: Vec<(Sha, Arc<[u8]>)>,
     interpreter: InterpreterSlot,
+    /// See [`Self::interpreter_bytes`].
+    interpreter_bytes: AtomicU64,
     /// The steps spent by the last run, saved when the interpreter is returned.
     steps: AtomicU64,
     /// Whether a script or a function is running.
@@ -90,18 +97,12 @@ enum UndoRecord {
     Moved(usize, Sha),
     /// SCRIPT LOAD pinned a script from EVAL, which was at this position in the eviction order.
     Pinned(usize, Sha),
-    /// A script was added, and may have evicted another one.
-    Added(Sha, Option<(Sha, Source)>),
+    /// A script was added.
+    Added(Sha),
+    /// The oldest script from EVAL was evicted.
+    Evicted(Sha, Source),
     /// The cache was flushed.
-    Flushed(BTreeMap<Sha, Source>, VecDeque<Sha>),
-}
-
-#[derive(Clone, Debug)]
-struct Source {
-    code: Arc<[u8]>,
-    /// Whether SCRIPT LOAD has loaded it, which exempts it from eviction.
-    loaded: bool,
-    names_search: bool,
+    Flushed(Sources, VecDeque<Sha>),
 }
 
 /// Whether a source has a string literal that starts with `ft.`, in any case, as the search commands do.
@@ -160,15 +161,15 @@ impl Scripts {
 
     /// Whether any script or library may [name a search](names_search).
     pub fn may_name_search(&self) -> bool {
-        self.has_cached_search || self.libraries.values().any(|library| library.names_search)
+        self.has_cached_search || self.libraries.any_names_search()
     }
 
     /// Adds a script to the cache. With `loaded`, it stays until SCRIPT FLUSH. Returns whether the cache changed.
     pub fn remember(&mut self, sha: Sha, code: &[u8], loaded: bool) -> bool {
-        if let Some(source) = self.sources.get_mut(&sha) {
+        if let Some(source) = self.sources.get(&sha) {
             let changes = loaded && !source.loaded;
             if changes {
-                source.loaded = true;
+                self.sources.set_loaded(sha, true);
                 let place = self.evaluated.iter().position(|other| *other == sha);
                 place.map(|place| self.evaluated.remove(place));
                 self.record_undo(|| UndoRecord::Pinned(place.unwrap_or(0), sha));
@@ -178,18 +179,50 @@ impl Scripts {
         let source = Source { code: code.into(), loaded, names_search: names_search(code) };
         self.has_cached_search |= source.names_search;
         self.sources.insert(sha, source);
-        let mut gone = None;
         if !loaded {
             self.evaluated.push_back(sha);
-            if self.evaluated.len() > EVALUATED_MAX
-                && let Some(oldest) = self.evaluated.pop_front()
-            {
-                gone = self.sources.remove_entry(&oldest);
-                self.recent.retain(|(sha, _)| *sha != oldest);
-            }
         }
-        self.record_undo(|| UndoRecord::Added(sha, gone));
+        self.record_undo(|| UndoRecord::Added(sha));
+
+        if self.evaluated.len() > EVALUATED_MAX {
+            self.evict_oldest();
+        }
         true
+    }
+
+    /// Evicts scripts from EVAL until they take at most `bytes_max`. The newest one stays.
+    pub fn limit_evaluated(&mut self, bytes_max: usize) {
+        while self.evaluated.len() > 1 && self.evaluated_bytes() > bytes_max {
+            self.evict_oldest();
+        }
+    }
+
+    fn evict_oldest(&mut self) {
+        let Some(oldest) = self.evaluated.pop_front() else { return };
+        self.recent.retain(|(sha, _)| *sha != oldest);
+        if let Some(source) = self.sources.remove(&oldest) {
+            self.record_undo(|| UndoRecord::Evicted(oldest, source));
+        }
+    }
+
+    /// The approximate memory of the scripts from EVAL. It is the same on every replica.
+    pub fn evaluated_bytes(&self) -> usize {
+        self.sources.bytes(false)
+    }
+
+    /// The approximate memory of the scripts from SCRIPT LOAD. It is the same on every replica.
+    pub fn loaded_bytes(&self) -> usize {
+        self.sources.bytes(true)
+    }
+
+    /// What SCRIPT LOAD of this script would add to [`Self::loaded_bytes`].
+    pub fn bytes_to_load(&self, sha: &Sha, code: &[u8]) -> usize {
+        if self.sources.get(sha).is_some_and(|source| source.loaded) { 0 } else { source_bytes(code) }
+    }
+
+    /// The memory of the interpreter that ran last, with its compiled code. It differs between nodes.
+    pub fn interpreter_bytes(&self) -> usize {
+        self.interpreter_bytes.load(Relaxed) as usize
     }
 
     /// Records a use of a script. A script from EVAL moves to the end of the eviction order.
@@ -219,18 +252,18 @@ impl Scripts {
                 }
                 UndoRecord::Pinned(place, sha) => {
                     self.evaluated.insert(place, sha);
-                    self.sources.entry(sha).and_modify(|source| source.loaded = false);
+                    self.sources.set_loaded(sha, false);
                 }
-                UndoRecord::Added(sha, gone) => {
+                UndoRecord::Added(sha) => {
                     let is_loaded = self.sources.remove(&sha).is_some_and(|source| source.loaded);
                     if !is_loaded {
                         self.evaluated.pop_back();
                     }
                     self.recent.retain(|(named, _)| *named != sha);
-                    if let Some((oldest, source)) = gone {
-                        self.evaluated.push_front(oldest);
-                        self.sources.insert(oldest, source);
-                    }
+                }
+                UndoRecord::Evicted(sha, source) => {
+                    self.evaluated.push_front(sha);
+                    self.sources.insert(sha, source);
                 }
                 UndoRecord::Flushed(sources, evaluated) => {
                     (self.sources, self.evaluated) = (sources, evaluated);
@@ -262,20 +295,12 @@ impl Scripts {
 
     /// Copies the scripts and libraries of `others`. The copied scripts are never evicted here.
     pub fn copy_from(&mut self, others: &Self) {
-        fn sources(all: &Scripts) -> impl Iterator<Item = (&Sha, bool)> {
-            all.sources.iter().map(|(sha, source)| (sha, source.loaded))
-        }
-        fn libraries(all: &Scripts) -> impl Iterator<Item = (&String, Sha)> {
-            all.libraries.iter().map(|(name, library)| (name, library.sha))
-        }
         // Usually nothing has changed.
-        if !sources(self).eq(sources(others)) {
+        if !self.sources.is_clone_of(&others.sources) {
             self.sources = others.sources.clone();
             self.recent.clear();
         }
-        if !libraries(self).eq(libraries(others)) {
-            self.libraries = others.libraries.clone();
-        }
+        self.libraries = others.libraries.clone();
         self.evaluated.clear();
     }
 
@@ -329,6 +354,8 @@ impl Scripts {
     /// The same after a run outside the log, whose steps apply must not see.
     pub fn return_after_read(&self, mut interpreter: Box<Interpreter>) {
         interpreter.steps = 0;
+        let bytes = if interpreter.is_full() { 0 } else { interpreter.memory_bytes() };
+        self.interpreter_bytes.store(bytes as u64, Relaxed);
         if !interpreter.is_full() {
             self.interpreter.put(interpreter);
         }
@@ -341,12 +368,10 @@ impl Scripts {
 
     /// Finds a function by name, ignoring case. Returns its library, its registered name and its metadata.
     pub fn registered(&self, function: &str) -> Option<(&Library, &String, &FunctionInfo)> {
-        let exact = |library: &&Library| library.functions.contains_key(function);
-        let library = self.libraries.values().find(exact);
-        library
-            .into_iter()
-            .chain(self.libraries.values())
-            .find_map(|library| library.function(function).map(|(name, function)| (library, name, function)))
+        let mut libraries = self.libraries.with_function(function);
+        let exact = libraries.clone().find(|library| library.functions.contains_key(function));
+        let library = exact.or_else(|| libraries.next())?;
+        library.function(function).map(|(name, function)| (library, name, function))
     }
 }
 

@@ -467,6 +467,11 @@ impl Vm {
         self.limit.lift(&self.lua).expect("the allocator supports memory limits");
     }
 
+    /// The memory in use now.
+    pub(super) fn used_bytes(&self) -> usize {
+        self.lua.used_memory()
+    }
+
     /// The memory in use after the last garbage collection between runs.
     pub(super) fn clean_bytes(&self) -> usize {
         self.clean_bytes

@@ -264,6 +264,7 @@ impl Keyspace {
             }
         }
         self.serve_outcomes(&mut run.replies, host);
+        self.limit_sessions();
         (applied.commands, replies) = (run.commands, run.replies);
         if !applied.skipped() || applied.outcome == Outcome::Damaged {
             host.before(applied.commands, self);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use quorate_data::random::Random;
+use quorate_inject::{Bug, is_injected};
 
 use super::apply::{Host, Replies};
 use super::batch::{Args, BatchBuilder, Element};
@@ -12,7 +13,9 @@ use crate::command::patterns::job_queues::has_outcome;
 use crate::command::reply::Reply;
 use crate::command::resolve_logged;
 use crate::command::routing::{keys_of, resolve_any};
-use crate::state::blocked_clients::{BlockRequest, BlockedClient, BlockedId, BlockedOn, UnblockReason};
+use crate::state::blocked_clients::{
+    BlockRequest, BlockedClient, BlockedId, BlockedOn, ReaderTurns, UnblockReason,
+};
 use crate::state::changes::Effect;
 use crate::state::keyspace::Keyspace;
 
@@ -116,14 +119,20 @@ impl Keyspace {
         std::mem::take(&mut self.displaced)
     }
 
-    /// Registers a blocked client.
+    /// Registers a blocked client. If there is no room for it, it gets an error before the next command runs.
     pub(crate) fn block(&mut self, id: BlockedId, db: usize, args: &Args<'_>, wait: BlockRequest) {
         let client = BlockedClient::new(id, self.caller, db, args, wait);
         if client.kind == BlockedOn::Job || client.claims().is_some() {
             client.keys().iter().for_each(|key| self.timers.changed(db, key));
         }
+        let bytes = client.bytes();
         let number = self.blocked.push(client);
         self.record_effect(Effect::Block, db, number);
+
+        // The handler cannot refuse it: XREADGROUP has already created its consumer, and a retry must keep its place.
+        if !self.has_room_for_blocked(bytes) {
+            self.unblock(id, UnblockReason::OutOfMemory);
+        }
     }
 
     /// Unblocks a client without serving it. Returns false if it is not blocked.
@@ -162,23 +171,23 @@ impl Keyspace {
 
     /// Serves the clients in QWAIT. They consume nothing, so one check per entry suffices, however many commands have changed their queue.
     pub(crate) fn serve_outcomes(&mut self, replies: &mut u64, host: &mut dyn Host) {
-        while let Some(numbers) = self.blocked.take_awaited() {
-            for number in numbers {
+        while let Some((db, key)) = self.blocked.take_awaited() {
+            let (queue, level) = (self.queue(db, &key), self.level());
+            let check = self
+                .blocked
+                .check_outcomes((db, &key), queue, level.level, |id| has_outcome(queue, id, level));
+            let Some(check) = check else { continue };
+
+            for number in self.blocked.finish_check(check) {
                 let client = self.blocked.get(number).expect("a queued client is blocked");
-                let queue = self.queue(client.db, &client.keys()[0]);
-                // The IDs follow the timeout.
-                let is_due = client
-                    .args
-                    .iter()
-                    .skip(client.keys.end + 1)
-                    .any(|id| has_outcome(queue, id, self.level()));
-                if is_due && !self.skip_if_locked(number, &client) {
+                if !self.skip_if_locked(number, &client) {
                     self.try_to_serve(number, &client, 0, replies, host);
                 }
             }
         }
     }
 
+    /// Gives the clients of a ready key their turns, in arrival order.
     fn serve_key(
         &mut self,
         db: usize,
@@ -194,28 +203,41 @@ impl Keyspace {
             // RENAME, RESTORE or SWAPDB may have brought a stream with other pending entries.
             self.timers.changed(db, key);
         }
+
+        // Even a retry that finds nothing updates its consumer, so older cluster versions retry every reader.
+        let skips_readers = self.level().skips_unaffected_state && !is_injected(Bug::AllGroupReadersRetried);
+        let mut readers = ReaderTurns::at(&self.blocked, db, key);
         loop {
             let value = self.live(db, hash, key).map(|record| &record.value);
-            let Some(number) = self.blocked.next_for((db, key), value, now, from) else { break };
+            let is_other = |kind: BlockedOn| kind != BlockedOn::Group && kind.is_served_by(value, now);
+            let other = self.blocked.next_of((db, key), from, is_other);
+            let Some(number) = other.into_iter().chain(readers.first()).min() else { break };
             from = number + 1;
+
             let client = self.blocked.get(number).expect("a queued client is blocked");
-            if self.skip_if_locked(number, &client) {
-                continue;
-            }
+            let is_locked = self.skip_if_locked(number, &client);
             let value = self.live(db, hash, key).map(|record| &record.value);
             let is_own = element.gateway == Some((client.id.node, client.id.start));
             let turn = match self.level().blocked_clients_fetch {
+                _ if is_locked => ServeDecision::Skip,
                 true => left.decide(value, now, &client, is_own),
                 false => ServeDecision::Serve,
             };
-            match turn {
+
+            let has_found_nothing = match turn {
                 ServeDecision::Serve => {
-                    let seed = element.next_seed(tried);
-                    self.try_to_serve(number, &client, seed, replies, host);
+                    self.try_to_serve(number, &client, element.next_seed(tried), replies, host);
+                    self.is_blocked(client.id) || is_injected(Bug::OneGroupReaderServed)
                 }
-                ServeDecision::Notify => host.fetch_needed(client.id),
-                ServeDecision::Skip => {}
+                ServeDecision::Notify => {
+                    host.fetch_needed(client.id);
+                    false
+                }
+                ServeDecision::Skip => !is_locked,
                 ServeDecision::Stop => break,
+            };
+            if client.kind == BlockedOn::Group {
+                readers.advance(&self.blocked, skips_readers && has_found_nothing);
             }
         }
         if left.has_any() {

@@ -3,6 +3,9 @@
 //! A blocking command that finds no data registers a blocked client, identically on every replica. The entry that makes one of its keys
 //! ready also serves it. No other command can take the element in between, even across a failover or a restart.
 
+mod awaited_jobs;
+mod group_readers;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,8 +14,22 @@ use quorate_data::error::CommandError;
 use quorate_data::types::queue::QueueTime;
 use quorate_data::value::Value;
 
+use self::awaited_jobs::AwaitedJobs;
+use self::group_readers::GroupReaders;
+pub(crate) use self::group_readers::ReaderTurns;
+use super::bookkeeping::{NO_ROOM_FOR_BLOCKED, block_bytes};
+
 /// The longest command line that may block, in bytes. Every replica stores it until the client gets its reply.
 pub(crate) const BLOCKED_BYTES_MAX: usize = 1 << 20;
+
+/// The memory of a client without its arguments and keys.
+const CLIENT_BYTES: usize = 288;
+/// The memory of an argument without its bytes.
+const ARG_BYTES: usize = 16;
+/// The memory of a key in the index, without its name. Clients on the same key share most of it.
+const KEY_BYTES: usize = 160;
+/// The memory of an entry in the indexes of awaited jobs and of group readers.
+const INDEX_ENTRY_BYTES: usize = 56;
 
 /// Identifies a blocked command by its batch and its position in that batch. An id is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
@@ -67,6 +84,8 @@ pub enum UnblockReason {
     Error,
     /// Its gateway node is shutting down, or has been unreachable for a long time.
     Shutdown,
+    /// Blocked commands have exceeded their share of `maxmemory`. Only apply gives this reason.
+    OutOfMemory,
 }
 
 impl UnblockReason {
@@ -77,6 +96,7 @@ impl UnblockReason {
             Self::Timeout => b"timeout",
             Self::Error => b"error",
             Self::Shutdown => b"stopped",
+            Self::OutOfMemory => b"oom",
         }
     }
 
@@ -94,6 +114,7 @@ impl UnblockReason {
             Self::Shutdown => Some(CommandError::fixed(
                 "UNBLOCKED force unblock from blocking operation, instance state changed (master -> replica?)",
             )),
+            Self::OutOfMemory => Some(NO_ROOM_FOR_BLOCKED),
         }
     }
 }
@@ -198,6 +219,22 @@ impl BlockedClient {
         &self.args[self.keys.clone()]
     }
 
+    /// The job IDs of a QWAIT, which follow its timeout.
+    fn awaited_ids(&self) -> &[Box<[u8]>] {
+        self.args.get(self.keys.end + 1..).filter(|_| self.kind == BlockedOn::Outcome).unwrap_or_default()
+    }
+
+    /// Its approximate memory, with its part of the indexes. It depends only on the command, because apply limits it.
+    pub(crate) fn bytes(&self) -> usize {
+        let of_args: usize = self.args.iter().map(|arg| ARG_BYTES + block_bytes(arg.len())).sum();
+        let of_keys: usize = self.keys().iter().map(|key| KEY_BYTES + block_bytes(key.len())).sum();
+        let index_entries = match self.kind {
+            BlockedOn::Group => self.keys.len(),
+            _ => self.awaited_ids().iter().flat_map(|id| awaited_jobs::fingerprints(id)).count(),
+        };
+        CLIENT_BYTES + of_args + of_keys + index_entries * INDEX_ENTRY_BYTES
+    }
+
     /// The session and the sequence number, if the command is wrapped in ONCE.
     fn once(&self) -> Option<Once> {
         match &self.args[..] {
@@ -232,17 +269,22 @@ impl BlockedClient {
     }
 }
 
-/// The numbers of the clients that are blocked on one key, grouped by what they wait for.
-#[derive(Debug, Default)]
-struct KeyQueue {
-    numbers: [BTreeSet<u64>; BlockedOn::ALL.len()],
+/// Stands for a key with blocked clients in the indexes, so that its name is stored once. It differs between replicas.
+type KeyId = u64;
+
+/// A key with blocked clients.
+#[derive(Debug)]
+struct Waiters {
+    id: KeyId,
+    /// The number of clients for each kind of wait.
+    counts: [u32; BlockedOn::ALL.len()],
     /// Whether the key is in the ready list.
     is_ready: bool,
 }
 
-impl KeyQueue {
-    fn is_empty(&self) -> bool {
-        self.numbers.iter().all(BTreeSet::is_empty)
+impl Waiters {
+    fn has(&self, kind: BlockedOn) -> bool {
+        self.counts[kind as usize] > 0
     }
 }
 
@@ -266,7 +308,16 @@ pub(crate) struct BlockedClients {
     by_id: BTreeMap<BlockedId, u64>,
     /// Commands wrapped in ONCE, by session and sequence number.
     by_once: BTreeMap<Once, u64>,
-    by_key: BTreeMap<usize, BTreeMap<Box<[u8]>, KeyQueue>>,
+    by_key: BTreeMap<usize, BTreeMap<Box<[u8]>, Waiters>>,
+    last_key_id: KeyId,
+    /// The numbers of the clients, by key and kind of wait.
+    numbers: BTreeSet<(KeyId, BlockedOn, u64)>,
+    awaited_jobs: AwaitedJobs,
+    group_readers: GroupReaders,
+    /// The number of keys with group readers.
+    keys_with_groups: usize,
+    /// See [`Self::bytes`].
+    bytes: usize,
     /// The number of clients for each kind of wait.
     counts: [usize; BlockedOn::ALL.len()],
     /// The number of clients that claim idle entries.
@@ -295,9 +346,21 @@ impl BlockedClients {
 
     /// The number of keys with blocked clients, and how many of them also unblock a client when they are deleted.
     pub(crate) fn key_counts(&self) -> (usize, usize) {
-        let queues = || self.by_key.values().flat_map(BTreeMap::values);
-        let groups = queues().filter(|queue| !queue.numbers[BlockedOn::Group as usize].is_empty());
-        (queues().count(), groups.count())
+        (self.by_key.values().map(BTreeMap::len).sum(), self.keys_with_groups)
+    }
+
+    /// The approximate memory of all clients. It is the same on every replica.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    fn waiters_at(&self, db: usize, key: &[u8]) -> Option<&Waiters> {
+        self.by_key.get(&db)?.get(key)
+    }
+
+    /// The numbers of the clients with one kind of wait on a key, starting at `from`.
+    fn numbers_from(&self, key: KeyId, kind: BlockedOn, from: u64) -> impl Iterator<Item = u64> {
+        self.numbers.range((key, kind, from)..=(key, kind, u64::MAX)).map(|(.., number)| *number)
     }
 
     pub(crate) fn next_number(&self) -> u64 {
@@ -370,14 +433,59 @@ impl BlockedClients {
         self.next = self.next.max(number + 1);
         self.by_id.insert(client.id, number);
         self.by_once.extend(client.once().map(|once| (once, number)));
-        let keys = self.by_key.entry(client.db).or_default();
-        for key in client.keys() {
-            keys.entry(key.clone()).or_default().numbers[client.kind as usize].insert(number);
-        }
         self.counts[client.kind as usize] += 1;
         self.claims += usize::from(client.claims().is_some());
+        self.bytes += client.bytes();
+
+        let keys = Vec::from_iter(client.keys().iter().filter_map(|key| self.link(number, &client, key)));
+        match client.kind {
+            BlockedOn::Group => self.group_readers.insert(&keys, number, &client),
+            BlockedOn::Outcome => keys.iter().for_each(|key| self.awaited_jobs.insert(*key, number, &client)),
+            _ => {}
+        }
         self.by_number.insert(number, Arc::new(client));
         true
+    }
+
+    /// Adds a client to the waiters of one key. `None` if it has named the key before.
+    fn link(&mut self, number: u64, client: &BlockedClient, key: &[u8]) -> Option<KeyId> {
+        let waiters = self.by_key.entry(client.db).or_default().entry(key.into()).or_insert_with(|| {
+            self.last_key_id += 1;
+            Waiters { id: self.last_key_id, counts: Default::default(), is_ready: false }
+        });
+        if !self.numbers.insert((waiters.id, client.kind, number)) {
+            return None;
+        }
+
+        self.keys_with_groups += usize::from(client.kind == BlockedOn::Group && !waiters.has(client.kind));
+        waiters.counts[client.kind as usize] += 1;
+        Some(waiters.id)
+    }
+
+    /// Removes a client from the waiters of one key. `None` if it has named the key before.
+    fn unlink(&mut self, number: u64, client: &BlockedClient, key: &[u8]) -> Option<KeyId> {
+        let keys = self.by_key.get_mut(&client.db)?;
+        let waiters = keys.get_mut(key)?;
+        let id = waiters.id;
+        if !self.numbers.remove(&(id, client.kind, number)) {
+            return None;
+        }
+
+        waiters.counts[client.kind as usize] -= 1;
+        match client.kind {
+            _ if waiters.has(client.kind) => {}
+            BlockedOn::Group => self.keys_with_groups -= 1,
+            BlockedOn::Outcome => self.awaited_jobs.forget_baseline(id),
+            _ => {}
+        }
+
+        if waiters.counts.iter().all(|count| *count == 0) {
+            keys.remove(key);
+        }
+        if keys.is_empty() {
+            self.by_key.remove(&client.db);
+        }
+        Some(id)
     }
 
     /// Sets the number of the next client.
@@ -394,18 +502,14 @@ impl BlockedClients {
         }
         self.counts[client.kind as usize] -= 1;
         self.claims -= usize::from(client.claims().is_some());
-        let keys = self.by_key.get_mut(&client.db).expect("a blocked client is indexed by its keys");
-        for key in client.keys() {
-            // A key may be named twice.
-            if let Some(queue) = keys.get_mut(key) {
-                queue.numbers[client.kind as usize].remove(&number);
-                if queue.is_empty() {
-                    keys.remove(key);
-                }
-            }
-        }
-        if keys.is_empty() {
-            self.by_key.remove(&client.db);
+        self.bytes -= client.bytes();
+
+        let keys = Vec::from_iter(client.keys().iter().filter_map(|key| self.unlink(number, &client, key)));
+        debug_assert!(!keys.is_empty(), "a blocked client is indexed by its keys");
+        match client.kind {
+            BlockedOn::Group => self.group_readers.remove(&keys, number, &client),
+            BlockedOn::Outcome => keys.iter().for_each(|key| self.awaited_jobs.remove(*key, number, &client)),
+            _ => {}
         }
         Some(client)
     }
@@ -423,8 +527,7 @@ impl BlockedClients {
 
     /// Whether any client waits for a job from this queue.
     pub(crate) fn any_on_jobs(&self, db: usize, key: &[u8]) -> bool {
-        let queue = self.by_key.get(&db).and_then(|keys| keys.get(key));
-        queue.is_some_and(|queue| !queue.numbers[BlockedOn::Job as usize].is_empty())
+        self.waiters_at(db, key).is_some_and(|waiters| waiters.has(BlockedOn::Job))
     }
 
     /// Whether any client waits to claim idle entries.
@@ -435,9 +538,10 @@ impl BlockedClients {
     /// The group and minimum idle time of each claiming client among the first 1,000 group readers of a key.
     pub(crate) fn claims_at(&self, db: usize, key: &[u8]) -> impl Iterator<Item = (&[u8], u64)> {
         const MOST: usize = 1000;
-        let queue = self.by_key.get(&db).and_then(|keys| keys.get(key)).filter(|_| self.any_on_claims());
-        let numbers = queue.into_iter().flat_map(|queue| &queue.numbers[BlockedOn::Group as usize]);
-        numbers.take(MOST).filter_map(|number| self.by_number(*number)?.claims())
+        let waiters = self.waiters_at(db, key).filter(|_| self.any_on_claims());
+        let numbers =
+            waiters.into_iter().flat_map(|waiters| self.numbers_from(waiters.id, BlockedOn::Group, 0));
+        numbers.take(MOST).filter_map(|number| self.by_number(number)?.claims())
     }
 
     /// The keys at which time alone can serve a blocked QPOP or XREADGROUP CLAIM, in order.
@@ -445,11 +549,12 @@ impl BlockedClients {
         if self.counts[BlockedOn::Job as usize] == 0 && !self.any_on_claims() {
             return Vec::new();
         }
-        let has = |queue: &KeyQueue, kind: BlockedOn| !queue.numbers[kind as usize].is_empty();
-        let all =
-            self.by_key.iter().flat_map(|(db, keys)| keys.iter().map(move |(key, queue)| (*db, key, queue)));
-        all.filter(|(_, _, queue)| {
-            has(queue, BlockedOn::Job) || self.any_on_claims() && has(queue, BlockedOn::Group)
+        let all = self
+            .by_key
+            .iter()
+            .flat_map(|(db, keys)| keys.iter().map(move |(key, waiters)| (*db, key, waiters)));
+        all.filter(|(_, _, waiters)| {
+            waiters.has(BlockedOn::Job) || (self.any_on_claims() && waiters.has(BlockedOn::Group))
         })
         .map(|(db, key, _)| (db, key.clone()))
         .collect()
@@ -462,14 +567,13 @@ impl BlockedClients {
 
     /// Marks a key as ready because it has new data or, with `gone`, was deleted.
     pub(crate) fn signal(&mut self, db: usize, key: &[u8], gone: bool) {
-        let Some(queue) = self.by_key.get_mut(&db).and_then(|keys| keys.get_mut(key)) else { return };
-        let has = |kind: BlockedOn| !queue.numbers[kind as usize].is_empty();
-        if has(BlockedOn::Outcome) {
+        let Some(waiters) = self.by_key.get_mut(&db).and_then(|keys| keys.get_mut(key)) else { return };
+        if waiters.has(BlockedOn::Outcome) {
             self.awaited.insert((db, key.into()));
         }
-        let is_wanted = !gone || has(BlockedOn::Group) || has(BlockedOn::Lock);
-        if is_wanted && !queue.is_ready {
-            queue.is_ready = true;
+        let is_wanted = !gone || waiters.has(BlockedOn::Group) || waiters.has(BlockedOn::Lock);
+        if is_wanted && !waiters.is_ready {
+            waiters.is_ready = true;
             self.ready.push_back((db, key.into()));
         }
     }
@@ -477,21 +581,14 @@ impl BlockedClients {
     /// Marks a deleted queue for its clients in QWAIT.
     pub(crate) fn signal_outcomes(&mut self, db: usize, key: &[u8]) {
         if self.counts[BlockedOn::Outcome as usize] > 0 {
+            self.forget_baseline(db, key);
             self.awaited.insert((db, key.into()));
         }
     }
 
-    /// Takes a changed key, and returns the numbers of its clients in QWAIT.
-    pub(crate) fn take_awaited(&mut self) -> Option<Vec<u64>> {
-        let (db, key) = self.awaited.pop_first()?;
-        let queue = self.by_key.get(&db).and_then(|keys| keys.get(&key));
-        Some(
-            queue
-                .into_iter()
-                .flat_map(|queue| &queue.numbers[BlockedOn::Outcome as usize])
-                .copied()
-                .collect(),
-        )
+    /// Takes a changed key that may have clients in QWAIT.
+    pub(crate) fn take_awaited(&mut self) -> Option<(usize, Box<[u8]>)> {
+        self.awaited.pop_first()
     }
 
     /// The keys of a database that have blocked clients.
@@ -521,8 +618,8 @@ impl BlockedClients {
     }
 
     fn clear_ready(&mut self, db: usize, key: &[u8]) {
-        if let Some(queue) = self.by_key.get_mut(&db).and_then(|keys| keys.get_mut(key)) {
-            queue.is_ready = false;
+        if let Some(waiters) = self.by_key.get_mut(&db).and_then(|keys| keys.get_mut(key)) {
+            waiters.is_ready = false;
         }
     }
 
@@ -589,14 +686,24 @@ impl BlockedClients {
     /// The first client with a number of at least `from` that a key with this value may serve now.
     pub(crate) fn next_for(
         &self,
-        (db, key): (usize, &[u8]),
+        place: (usize, &[u8]),
         value: Option<&Value>,
         now: QueueTime,
         from: u64,
     ) -> Option<u64> {
-        let queue = self.by_key.get(&db)?.get(key)?;
-        let served = BlockedOn::ALL.into_iter().filter(|kind| kind.is_served_by(value, now));
-        served.filter_map(|kind| queue.numbers[kind as usize].range(from..).next().copied()).min()
+        self.next_of(place, from, |kind| kind.is_served_by(value, now))
+    }
+
+    /// The first client on a key with a number of at least `from`, among the kinds that `is_wanted` accepts.
+    pub(crate) fn next_of(
+        &self,
+        (db, key): (usize, &[u8]),
+        from: u64,
+        is_wanted: impl Fn(BlockedOn) -> bool,
+    ) -> Option<u64> {
+        let waiters = self.waiters_at(db, key)?;
+        let kinds = BlockedOn::ALL.into_iter().filter(|kind| waiters.has(*kind) && is_wanted(*kind));
+        kinds.filter_map(|kind| self.numbers_from(waiters.id, kind, from).next()).min()
     }
 }
 
@@ -682,6 +789,7 @@ mod tests {
             assert_eq!(blocked.remove(blocked.number_of(id).unwrap()).unwrap().id, id);
         }
         assert!(blocked.is_empty() && blocked.by_key.is_empty() && blocked.by_id.is_empty());
+        assert!(blocked.numbers.is_empty() && blocked.bytes == 0);
         assert!(!blocked.unblock(ids[0], UnblockReason::Timeout));
         assert_eq!((blocked.next_number(), blocked.gateways()), (4, vec![]));
         blocked.restore_next(12);

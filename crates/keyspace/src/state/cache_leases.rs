@@ -7,12 +7,17 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::bookkeeping::block_bytes;
+use super::timers::keys_of_database;
+
 /// The most leases of one user. A long key counts as one more lease for each [`KEY_BYTES`].
 const PER_USER_MAX: usize = 100_000;
 const KEY_BYTES: usize = 1024;
 /// When all users together reach this limit, only a user with fewer than [`RESERVED`] leases gets another one.
 const TOTAL_MAX: usize = 4 * PER_USER_MAX;
 const RESERVED: usize = 100;
+/// The memory of a lease in both indexes, without their copies of the key.
+const LEASE_BYTES: usize = 160;
 
 /// A database and a key.
 pub(crate) type DbKey = (usize, Box<[u8]>);
@@ -34,6 +39,8 @@ pub(crate) struct CacheLeases {
     /// Each owner's usage, as counted against the limits.
     weights: BTreeMap<Option<u64>, usize>,
     weight: usize,
+    /// See [`Self::bytes`].
+    bytes: usize,
     /// The undo log, while rollback is possible: the previous lease of each changed key.
     undo_log: Option<Vec<(DbKey, Option<CacheLease>)>>,
     /// The same since the first [`CacheLeases::mark`]. Only a workspace sets marks.
@@ -42,6 +49,10 @@ pub(crate) struct CacheLeases {
 
 fn weight(key: &[u8]) -> usize {
     1 + key.len() / KEY_BYTES
+}
+
+fn lease_bytes(key: &[u8]) -> usize {
+    LEASE_BYTES + 2 * block_bytes(key.len())
 }
 
 impl CacheLeases {
@@ -58,10 +69,21 @@ impl CacheLeases {
         self.by_key.len() >= PER_USER_MAX
     }
 
-    /// Whether a lease on this key would exceed the limits for this owner.
-    pub(crate) fn is_full_for(&self, owner: Option<u64>, key: &[u8]) -> bool {
+    /// The approximate memory of all leases. It is the same on every replica.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Whether a lease on this key would exceed the limits for this owner. `share` is the memory for all leases, if that is limited.
+    pub(crate) fn is_full_for(&self, owner: Option<u64>, key: &[u8], share: Option<usize>) -> bool {
         let own = self.weights.get(&owner).copied().unwrap_or(0) + weight(key);
-        own > PER_USER_MAX || self.weight >= TOTAL_MAX && own > RESERVED
+        let exceeds_share = share.is_some_and(|share| self.bytes + lease_bytes(key) > share);
+        own > PER_USER_MAX || ((self.weight >= TOTAL_MAX || exceeds_share) && own > RESERVED)
+    }
+
+    /// Whether this user has a lease.
+    pub(crate) fn has_owner(&self, user: u64) -> bool {
+        self.weights.contains_key(&Some(user))
     }
 
     /// The users that have leases.
@@ -73,6 +95,7 @@ impl CacheLeases {
         let lease = self.by_key.remove(place)?;
         self.by_expiry.remove(&(lease.until_ms, place.clone()));
         self.weight -= weight(&place.1);
+        self.bytes -= lease_bytes(&place.1);
         if let Entry::Occupied(mut own) = self.weights.entry(lease.owner) {
             *own.get_mut() -= weight(&place.1);
             if *own.get() == 0 {
@@ -95,6 +118,7 @@ impl CacheLeases {
         self.by_key.insert(place, lease);
         *self.weights.entry(lease.owner).or_default() += weight(key);
         self.weight += weight(key);
+        self.bytes += lease_bytes(key);
     }
 
     /// Ends a lease. Returns false if there was none.
@@ -147,9 +171,13 @@ impl CacheLeases {
         }
     }
 
+    /// The keys of a database that have a lease.
+    pub(crate) fn places_in(&self, db: usize) -> Vec<DbKey> {
+        self.by_key.range(keys_of_database(db)).map(|(place, _)| place.clone()).collect()
+    }
+
     pub(crate) fn end_all(&mut self, db: usize) {
-        let places: Vec<DbKey> = self.by_key.keys().filter(|(other, _)| *other == db).cloned().collect();
-        for place in places {
+        for place in self.places_in(db) {
             let lease = self.remove(&place);
             self.change_log.iter_mut().for_each(|trail| trail.push((place.clone(), lease)));
         }
@@ -222,11 +250,11 @@ mod tests {
         for user in 2..6 {
             let owner = Some(u64::from(user));
             for n in 0..100 {
-                assert!(!leases.is_full_for(owner, &key(user, n)));
+                assert!(!leases.is_full_for(owner, &key(user, n), None));
                 leases.put(0, &key(user, n), CacheLease { token: 1, until_ms: 1, owner });
             }
-            assert!(leases.is_full_for(owner, b"k"));
+            assert!(leases.is_full_for(owner, b"k", None));
         }
-        assert!(!leases.is_full_for(Some(9), b"k") && leases.is_full_for(Some(9), &key(9, 0)));
+        assert!(!leases.is_full_for(Some(9), b"k", None) && leases.is_full_for(Some(9), &key(9, 0), None));
     }
 }

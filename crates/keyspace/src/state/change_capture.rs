@@ -302,15 +302,15 @@ impl Keyspace {
 
     /// The captures of a database whose queue cannot take another change.
     pub(crate) fn full_captures(&self, db: usize) -> impl Iterator<Item = &Capture> {
-        self.events.cdc.captures.iter().filter(move |capture| {
-            let is_near = capture.into == CaptureTarget::Queue && capture.db == db;
+        let is_near = move |capture: &&Capture| capture.into == CaptureTarget::Queue && capture.db == db;
+        self.events.cdc.captures.iter().filter(is_near).filter(move |capture| {
             // A workspace has loaded the queue if it has loaded a key that the queue captures.
             match self
                 .live(db, self.settings.rules.hash(&capture.key), &capture.key)
                 .map(|record| &record.value)
             {
-                Some(Value::Queue(queue)) => is_near && queue.len() as u64 >= queue.settings().max_len,
-                found => is_near && found.is_some(),
+                Some(Value::Queue(queue)) => queue.len() as u64 >= queue.settings().max_len,
+                found => found.is_some(),
             }
         })
     }

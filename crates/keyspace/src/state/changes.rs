@@ -495,6 +495,7 @@ impl Keyspace {
     fn signal_all(&mut self, db: usize, gone: bool) {
         for key in self.blocked.keys_of(db) {
             let is_gone = gone || self.live(db, self.hash(&key), &key).is_none();
+            self.blocked.forget_baseline(db, &key);
             self.blocked.signal(db, &key, is_gone);
         }
     }

@@ -13,6 +13,8 @@ use quorate_inject::{Bug, is_injected};
 pub(crate) const WINDOW: u64 = 256;
 /// Beyond this many records, those of the oldest sessions are dropped.
 const RECORDS_MAX: usize = 65_536;
+/// The memory of a record in a map whose nodes are half full.
+const RECORD_BYTES: usize = 160;
 
 /// A session, and the last token before a fork. For the requests before the fork, that token less 1.
 type RecordId = (u64, u64);
@@ -85,6 +87,11 @@ impl ForkRetries {
         let mut records = self.records.range((session, 0)..=(session, u64::MAX));
         records
             .any(|(_, record)| record.position(n).is_some_and(|(word, mask)| record.bits[word] & mask != 0))
+    }
+
+    /// The approximate memory of the records.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.records.len() * RECORD_BYTES
     }
 
     pub(crate) fn begin_undo(&mut self) {

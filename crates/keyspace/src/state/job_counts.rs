@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::timers::DbKey;
+use super::timers::{DbKey, keys_of_database};
 
 /// Numbers of jobs by user.
 pub(crate) type Counts = BTreeMap<u64, usize>;
@@ -37,6 +37,11 @@ impl JobCounts {
     /// The queues that had such jobs at the end of the last entry.
     pub(crate) fn places(&self) -> impl Iterator<Item = &DbKey> {
         self.by_queue.keys()
+    }
+
+    /// Those of [`Self::places`] that are in one database.
+    pub(crate) fn places_in(&self, db: usize) -> impl Iterator<Item = &DbKey> {
+        self.by_queue.range(keys_of_database(db)).map(|(place, _)| place)
     }
 
     /// Replaces the counts of one queue.

@@ -745,6 +745,7 @@ impl Keyspace {
     pub(crate) fn cache_script(&mut self, sha: Sha, code: &[u8], loaded: bool) {
         if self.scripts.remember(sha, code, loaded) {
             self.record_change(Effect::Script, 0, u64::from(loaded));
+            self.limit_script_cache();
         }
     }
 

@@ -31,6 +31,7 @@
 //! | `counters`, `hll_cache`, `sizes` | statistics; cached PFCOUNT results; memory estimates |
 //! | `snapshot_scan`, `contents` | scanning and serializing a point-in-time view while keys change |
 //! | `read_views`, `history`, `paged_queue` | the old records that `QUORATE SNAPSHOT` and `QUORATE AT` read; the history's container |
+//! | `bookkeeping` | the memory of the replicated state beside the keys, and its share of `maxmemory` |
 //! | `retention` | the counts and limits of the memory that is not live data |
 //! | `snapshot`, `digest` | writing a snapshot and computing the content digest, in slices |
 //! | `metadata_only` | the state of a witness or a non-hosting node |
@@ -39,6 +40,7 @@
 pub(crate) mod access;
 pub(crate) mod access_set;
 pub(crate) mod blocked_clients;
+pub(crate) mod bookkeeping;
 pub(crate) mod cache_leases;
 pub(crate) mod change_capture;
 pub(crate) mod changed_keys;

@@ -1,9 +1,12 @@
 //! ONCE sessions: the stored replies that make a retry idempotent after the client has lost a reply (R81, R82).
 
+mod window;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_inject::{Bug, is_injected};
 
+use self::window::Window;
 use super::fork_retries::{ForkRetries, WINDOW};
 
 /// A longer reply is not stored. The session records only that the command was executed.
@@ -13,8 +16,12 @@ const IDLE_MS: u64 = 3600 * 1000;
 /// The byte limit for all sessions together, enough for about 1,800 clients with full windows. Above it, the user with the most bytes loses
 /// its least recently used session.
 pub(crate) const BYTES_MAX: usize = 64 << 20;
-/// The approximate overhead of one record.
+/// What a session or a result counts towards that limit, without its reply.
 const RECORD_BYTES: usize = 128;
+/// The memory of a session in all indexes, without its results.
+const SESSION_MEMORY_BYTES: usize = 256;
+/// The memory of a result without the bytes of its reply.
+const RESULT_MEMORY_BYTES: usize = 56;
 
 /// Whether a command line begins with ONCE.
 #[inline]
@@ -35,12 +42,8 @@ pub(crate) struct OnceResult {
 }
 
 impl OnceResult {
-    pub(crate) fn new(user: u64, hash: u64, reply: Vec<u8>) -> Self {
-        Self {
-            user,
-            hash,
-            reply: Some(reply).filter(|reply| reply.len() <= REPLY_BYTES_MAX).map(Vec::into_boxed_slice),
-        }
+    pub(crate) fn new(user: u64, hash: u64, reply: &[u8]) -> Self {
+        Self { user, hash, reply: (reply.len() <= REPLY_BYTES_MAX).then(|| reply.into()) }
     }
 
     fn bytes(&self) -> usize {
@@ -54,13 +57,23 @@ struct Session {
     owner: Option<u64>,
     last_ms: u64,
     newest: u64,
-    done: BTreeMap<u64, OnceResult>,
+    done: Window,
 }
 
 impl Session {
     fn bytes(&self) -> usize {
-        RECORD_BYTES + self.done.values().map(OnceResult::bytes).sum::<usize>()
+        RECORD_BYTES + self.done.iter().map(|(_, done)| done.bytes()).sum::<usize>()
     }
+}
+
+/// The state before one change. A request saves only what it changes, because a session can have 16 MiB.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum UndoRecord {
+    Opened { token: u64 },
+    Ended { token: u64, session: Session },
+    Used { token: u64, last_ms: u64 },
+    Newest { token: u64, n: u64 },
+    Result { token: u64, n: u64, old: Option<OnceResult> },
 }
 
 /// It is no longer known whether a command was executed.
@@ -85,8 +98,12 @@ pub(crate) struct OnceSessions {
     by_owner: BTreeSet<(Option<u64>, u64, u64)>,
     bytes: usize,
     bytes_by_owner: BTreeMap<Option<u64>, usize>,
-    /// The undo log, while rollback is possible: the previous state of each changed session.
-    undo_log: Option<Vec<(u64, Option<Session>)>>,
+    /// The pairs of `bytes_by_owner`, ordered by bytes.
+    owners_by_bytes: BTreeSet<(usize, Option<u64>)>,
+    /// The number of results in all sessions.
+    results: usize,
+    /// The undo log, while rollback is possible.
+    undo_log: Option<Vec<UndoRecord>>,
     /// The highest token that was dropped since [`Self::take_last_dropped`]; not replicated.
     last_dropped: u64,
     pub(crate) retries: ForkRetries,
@@ -99,6 +116,12 @@ impl OnceSessions {
         self.by_token.len()
     }
 
+    /// The approximate memory of all sessions. It is the same on every replica.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        let of_replies = self.bytes - (self.len() + self.results) * RECORD_BYTES;
+        self.len() * SESSION_MEMORY_BYTES + self.results * RESULT_MEMORY_BYTES + of_replies
+    }
+
     /// Opens a session, and drops sessions that are idle or exceed the byte limit.
     pub(crate) fn begin(&mut self, token: u64, owner: Option<u64>, now_ms: u64) {
         self.restore(token, owner, now_ms);
@@ -109,12 +132,13 @@ impl OnceSessions {
     pub(crate) fn restore(&mut self, token: u64, owner: Option<u64>, last_ms: u64) {
         self.end(token);
         self.insert(token, Session { owner, last_ms, ..Session::default() });
+        self.log(UndoRecord::Opened { token });
     }
 
     /// The owner of a session. For one from before cluster version 7, that is the user of its oldest stored command.
     pub(crate) fn owner(&self, token: u64) -> Option<u64> {
         let session = self.by_token.get(&token)?;
-        session.owner.or_else(|| session.done.values().next().map(|done| done.user))
+        session.owner.or_else(|| session.done.iter().next().map(|(_, done)| done.user))
     }
 
     /// The result of sequence number `n`, or `None` if it was not executed yet. Marks the session as used.
@@ -125,33 +149,58 @@ impl OnceSessions {
         now_ms: u64,
     ) -> Result<Option<&OnceResult>, Forgotten> {
         self.prune(now_ms);
-        self.save_old(token);
-        let session = self.by_token.get_mut(&token).ok_or(Forgotten)?;
-        if session.last_ms != now_ms {
-            self.by_use.remove(&(session.last_ms, token));
-            self.by_owner.remove(&(session.owner, session.last_ms, token));
-            session.last_ms = now_ms;
-            self.by_use.insert((now_ms, token));
-            self.by_owner.insert((session.owner, now_ms, token));
-        }
-        match session.done.get(&n) {
+        let last_ms = self.set_last_use(token, now_ms).ok_or(Forgotten)?;
+        self.log(UndoRecord::Used { token, last_ms });
+
+        let session = &self.by_token[&token];
+        match session.done.get(n) {
             None if n + WINDOW <= session.newest && !is_injected(Bug::ForgottenRunsAgain) => Err(Forgotten),
             found => Ok(found),
         }
     }
 
-    pub(crate) fn record(&mut self, token: u64, n: u64, done: OnceResult) {
-        self.save_old(token);
-        let Some(session) = self.by_token.get_mut(&token) else { return };
-        let (owner, added) = (session.owner, done.bytes());
-        session.newest = session.newest.max(n);
-        let mut freed = session.done.insert(n, done).map_or(0, |old| old.bytes());
-        while let Some(first) =
-            session.done.first_entry().filter(|first| first.key() + WINDOW <= session.newest)
-        {
-            freed += first.remove().bytes();
+    /// Returns the time that it replaces, or `None` if there is no such session.
+    fn set_last_use(&mut self, token: u64, now_ms: u64) -> Option<u64> {
+        let session = self.by_token.get_mut(&token)?;
+        let last_ms = std::mem::replace(&mut session.last_ms, now_ms);
+        if last_ms != now_ms {
+            self.by_use.remove(&(last_ms, token));
+            self.by_owner.remove(&(session.owner, last_ms, token));
+            self.by_use.insert((now_ms, token));
+            self.by_owner.insert((session.owner, now_ms, token));
         }
+        Some(last_ms)
+    }
+
+    /// Stores a result, and forgets those that leave the window.
+    pub(crate) fn record(&mut self, token: u64, n: u64, done: OnceResult) {
+        let Some(session) = self.by_token.get_mut(&token) else { return };
+        let before = session.newest;
+        let newest = before.max(n);
+        session.newest = newest;
+        self.log(UndoRecord::Newest { token, n: before });
+
+        self.set_result(token, n, Some(done));
+        while let Some(oldest) = self.by_token[&token].done.oldest()
+            && oldest + WINDOW <= newest
+        {
+            self.set_result(token, oldest, None);
+        }
+    }
+
+    /// Replaces or removes one result of a session that exists.
+    fn set_result(&mut self, token: u64, n: u64, new: Option<OnceResult>) {
+        let session = self.by_token.get_mut(&token).expect("the session exists");
+        let old = session.done.remove(n);
+        let [added, freed] = [&new, &old].map(|result| result.as_ref().map_or(0, OnceResult::bytes));
+        self.results = self.results + usize::from(new.is_some()) - usize::from(old.is_some());
+        if let Some(new) = new {
+            session.done.insert(n, new);
+        }
+
+        let owner = session.owner;
         self.count(owner, added, freed);
+        self.log(UndoRecord::Result { token, n, old });
     }
 
     /// Starts the records of a fork, whose last token is `token`. Below cluster version 8 they are not replicated.
@@ -159,7 +208,7 @@ impl OnceSessions {
         let retries = if is_replicated { &mut self.retries } else { &mut self.local_retries };
         retries.fork = token;
         for (_, session) in self.by_use.iter().rev() {
-            retries.note_before_fork(*session, self.by_token[session].done.keys().rev().copied());
+            retries.note_before_fork(*session, self.by_token[session].done.iter().rev().map(|(n, _)| *n));
         }
     }
 
@@ -181,19 +230,23 @@ impl OnceSessions {
     pub(crate) fn accepts(&self, token: u64, n: u64) -> bool {
         self.by_token
             .get(&token)
-            .is_some_and(|session| n + WINDOW > session.newest && !session.done.contains_key(&n))
+            .is_some_and(|session| n + WINDOW > session.newest && !session.done.contains(n))
     }
 
     pub(crate) fn result(&self, token: u64, n: u64) -> Option<&OnceResult> {
-        self.by_token.get(&token)?.done.get(&n)
+        self.by_token.get(&token)?.done.get(n)
     }
 
     fn count(&mut self, owner: Option<u64>, added: usize, freed: usize) {
         self.bytes = self.bytes + added - freed;
+
         let bytes = self.bytes_by_owner.entry(owner).or_default();
+        self.owners_by_bytes.remove(&(*bytes, owner));
         *bytes = *bytes + added - freed;
         if *bytes == 0 {
             self.bytes_by_owner.remove(&owner);
+        } else {
+            self.owners_by_bytes.insert((*bytes, owner));
         }
     }
 
@@ -201,15 +254,17 @@ impl OnceSessions {
         self.by_use.insert((session.last_ms, token));
         self.by_owner.insert((session.owner, session.last_ms, token));
         self.count(session.owner, session.bytes(), 0);
+        self.results += session.done.len();
         self.by_token.insert(token, session);
     }
 
-    fn remove(&mut self, token: u64) {
-        if let Some(gone) = self.by_token.remove(&token) {
-            self.by_use.remove(&(gone.last_ms, token));
-            self.by_owner.remove(&(gone.owner, gone.last_ms, token));
-            self.count(gone.owner, 0, gone.bytes());
-        }
+    fn remove(&mut self, token: u64) -> Option<Session> {
+        let gone = self.by_token.remove(&token)?;
+        self.by_use.remove(&(gone.last_ms, token));
+        self.by_owner.remove(&(gone.owner, gone.last_ms, token));
+        self.count(gone.owner, 0, gone.bytes());
+        self.results -= gone.done.len();
+        Some(gone)
     }
 
     /// Starts the undo log.
@@ -223,18 +278,22 @@ impl OnceSessions {
     pub(crate) fn end_undo(&mut self, undone: bool) {
         self.retries.end_undo(undone);
         self.local_retries.end_undo(undone);
-        for (token, session) in self.undo_log.take().into_iter().flatten().rev().filter(|_| undone) {
-            self.remove(token);
-            if let Some(session) = session {
-                self.insert(token, session);
+        for record in self.undo_log.take().into_iter().flatten().rev().filter(|_| undone) {
+            match record {
+                UndoRecord::Opened { token } => drop(self.remove(token)),
+                UndoRecord::Ended { token, session } => self.insert(token, session),
+                UndoRecord::Used { token, last_ms } => _ = self.set_last_use(token, last_ms),
+                UndoRecord::Newest { token, n } => {
+                    self.by_token.get_mut(&token).expect("the session exists").newest = n;
+                }
+                UndoRecord::Result { token, n, old } => self.set_result(token, n, old),
             }
         }
     }
 
-    /// Called before a session changes.
-    fn save_old(&mut self, token: u64) {
-        if let Some(before) = &mut self.undo_log {
-            before.push((token, self.by_token.get(&token).cloned()));
+    fn log(&mut self, record: UndoRecord) {
+        if let Some(undo_log) = &mut self.undo_log {
+            undo_log.push(record);
         }
     }
 
@@ -242,9 +301,9 @@ impl OnceSessions {
     pub(crate) fn copy_from(&mut self, others: &Self, token: u64, n: u64) {
         let Some(theirs) = others.by_token.get(&token) else { return };
         if !self.by_token.contains_key(&token) {
-            self.insert(token, Session { done: BTreeMap::new(), ..*theirs });
+            self.insert(token, Session { done: Window::default(), ..*theirs });
         }
-        if let Some(done) = theirs.done.get(&n) {
+        if let Some(done) = theirs.done.get(n) {
             self.record(token, n, done.clone());
         }
     }
@@ -282,7 +341,7 @@ impl OnceSessions {
                 }
                 None => continue,
             };
-            let lacks = |n: u64| n + WINDOW > theirs.newest && !theirs.done.contains_key(&n);
+            let lacks = |n: u64| n + WINDOW > theirs.newest && !theirs.done.contains(n);
             for (n, done) in ours.done.iter().filter(|(n, _)| lacks(**n)) {
                 emit(*token, SessionUpdate::Done(*n, done));
             }
@@ -290,11 +349,10 @@ impl OnceSessions {
     }
 
     pub(crate) fn end(&mut self, token: u64) {
-        self.save_old(token);
-        if self.contains(token) {
+        if let Some(session) = self.remove(token) {
             self.last_dropped = self.last_dropped.max(token);
+            self.log(UndoRecord::Ended { token, session });
         }
-        self.remove(token);
     }
 
     pub(crate) fn contains(&self, token: u64) -> bool {
@@ -326,9 +384,20 @@ impl OnceSessions {
         {
             self.end(token);
         }
-        while self.bytes > BYTES_MAX
-            && let Some((owner, _)) = self.bytes_by_owner.iter().max_by_key(|(_, bytes)| **bytes)
-            && let Some(token) = self.least_recently_used(*owner)
+        self.drop_while(|sessions| sessions.bytes > BYTES_MAX);
+    }
+
+    /// Drops sessions until their memory is within `share`, if there is one, and within the byte limit.
+    pub(crate) fn limit_memory(&mut self, share: Option<usize>) {
+        let bytes_max = share.map_or(BYTES_MAX, |share| share.min(BYTES_MAX));
+        self.drop_while(|sessions| sessions.memory_bytes() > bytes_max);
+    }
+
+    /// Each time, the user with the most bytes loses its least recently used session.
+    fn drop_while(&mut self, is_too_large: impl Fn(&Self) -> bool) {
+        while is_too_large(self)
+            && let Some(&(_, owner)) = self.owners_by_bytes.last()
+            && let Some(token) = self.least_recently_used(owner)
         {
             self.end(token);
         }
@@ -350,7 +419,7 @@ mod tests {
 
     #[test]
     fn forgotten_numbers_and_sessions_are_reported() {
-        let done = |n: u64| OnceResult::new(0, n, vec![0; 10]);
+        let done = |n: u64| OnceResult::new(0, n, &[0; 10]);
         let mut sessions = OnceSessions::default();
         sessions.begin(7, None, 0);
         assert_eq!(sessions.lookup(7, 1, 1), Ok(None));
@@ -367,17 +436,39 @@ mod tests {
     }
 
     #[test]
+    fn every_change_is_rolled_back() {
+        let done = |n: u64| OnceResult::new(0, n, &n.to_le_bytes());
+        let mut sessions = OnceSessions::default();
+        for token in [7, 8] {
+            sessions.begin(token, Some(token), 0);
+            (1..=300).for_each(|n| sessions.record(token, n, done(n)));
+        }
+        let before = sessions.clone();
+
+        sessions.begin_undo();
+        assert!(sessions.lookup(7, 301, 5).is_ok());
+        // A new result, a replaced one, one outside the window, and one that empties the window.
+        [301, 300, 2, 1000].into_iter().for_each(|n| sessions.record(7, n, done(0)));
+        sessions.begin(8, None, 6);
+        sessions.begin(9, None, 2 * IDLE_MS);
+        sessions.end_undo(true);
+
+        sessions.take_last_dropped();
+        assert_eq!(sessions, before);
+    }
+
+    #[test]
     fn memory_is_bounded() {
         let mut sessions = OnceSessions::default();
         for token in 1..=2000 {
             sessions.begin(token, None, token);
-            sessions.record(token, 1, OnceResult::new(0, 0, vec![0; REPLY_BYTES_MAX]));
+            sessions.record(token, 1, OnceResult::new(0, 0, &vec![0; REPLY_BYTES_MAX]));
         }
         assert!(
             sessions.bytes <= BYTES_MAX + REPLY_BYTES_MAX + 2 * RECORD_BYTES && sessions.by_token.len() > 200
         );
         assert!(sessions.lookup(2000, 1, 2000).is_ok() && sessions.lookup(1, 1, 2000).is_err());
-        assert_eq!(OnceResult::new(0, 0, vec![0; REPLY_BYTES_MAX + 1]).reply, None);
+        assert_eq!(OnceResult::new(0, 0, &vec![0; REPLY_BYTES_MAX + 1]).reply, None);
     }
 
     #[test]
@@ -386,7 +477,7 @@ mod tests {
         sessions.begin(1, Some(2), 0);
         for token in 2..=2000 {
             sessions.begin(token, Some(3), token);
-            sessions.record(token, 1, OnceResult::new(3, 0, vec![0; REPLY_BYTES_MAX]));
+            sessions.record(token, 1, OnceResult::new(3, 0, &vec![0; REPLY_BYTES_MAX]));
         }
         assert!(sessions.lookup(1, 1, 2000).is_ok() && sessions.lookup(2, 1, 2000).is_err());
         sessions.end_all_of(|owner| owner == 3);

@@ -4,7 +4,7 @@
 //! command on a whole database is rejected before it runs, except in a job that has all keys available
 //! ([`Keyspace::begin_undo_of_all_keys`]).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -18,7 +18,6 @@ use super::blocked_clients::WorkMark;
 use super::database::WatchVersions;
 use super::events::SavedEvents;
 use super::hll_cache::HllCache;
-use super::job_counts::Counts;
 use super::key::Key;
 use super::keyspace::{Keyspace, is_past};
 use super::retention::writes::ChangeKind;
@@ -85,8 +84,6 @@ pub(crate) struct UndoLog {
     /// The sequence number of the next change in the history.
     history: u64,
     work: WorkMark,
-    timers: BTreeSet<(usize, Box<[u8]>)>,
-    added_jobs: Counts,
     events: SavedEvents,
 }
 
@@ -135,6 +132,7 @@ impl Keyspace {
         self.scripts.begin_undo();
         self.meta.leases.begin_undo();
         self.meta.sessions.begin_undo();
+        self.timers.begin_undo();
         self.observers.undo = Some(Box::new(UndoLog {
             rerouted: Arc::default(),
             has_all_keys: false,
@@ -151,8 +149,6 @@ impl Keyspace {
             scans: self.observers.marks(),
             history: self.observers.history.as_ref().map_or(0, |history| history.next()),
             work: self.blocked.mark(),
-            timers: self.timers.all_changed().clone(),
-            added_jobs: self.timers.owners.added.clone(),
             events: self.events.save(),
         }));
     }
@@ -217,6 +213,7 @@ impl Keyspace {
         self.scripts.end_undo(false);
         self.meta.leases.end_undo(false);
         self.meta.sessions.end_undo(false);
+        self.timers.end_undo(false);
         self.events.restore(undo.events, false);
         drop(undo.changes);
         self.bound_memory(&[]);
@@ -255,9 +252,7 @@ impl Keyspace {
             regions.rollback(&self.settings.rules);
         }
         self.blocked.rollback_to(undo.work);
-        self.timers.take_changed();
-        undo.timers.iter().for_each(|(db, key)| self.timers.changed(*db, key));
-        self.timers.owners.added = undo.added_jobs;
+        self.timers.end_undo(true);
         // The same versions will be reused for other values.
         self.hll_cache = HllCache::default();
     }
@@ -350,8 +345,7 @@ impl Keyspace {
         if !self.can_undo() {
             return self.meta.leases.end_all(db);
         }
-        let places = self.meta.leases.iter().map(|(place, _)| place).filter(|(other, _)| *other == db);
-        for (_, key) in places.cloned().collect::<Vec<_>>() {
+        for (_, key) in self.meta.leases.places_in(db) {
             self.meta.leases.end(db, &key);
         }
     }

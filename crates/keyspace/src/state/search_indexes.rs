@@ -53,6 +53,13 @@ impl Catalog {
         self.indexes.is_empty()
     }
 
+    /// The approximate memory of the definitions.
+    pub(super) fn memory_bytes(&self) -> usize {
+        /// The memory of a definition, parsed and encoded, for each of its encoded bytes.
+        const BYTES_PER_BYTE: usize = 8;
+        self.bytes * BYTES_PER_BYTE
+    }
+
     /// The definitions with their databases, by database and name.
     pub fn iter(&self) -> impl Iterator<Item = (usize, &Arc<Definition>)> {
         self.indexes.iter().map(|((db, _), stored)| (*db, &stored.definition))

@@ -2,11 +2,17 @@
 //! do. Timers are derived from the values and are not replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
-use super::job_counts::JobCounts;
+use super::job_counts::{Counts, JobCounts};
 
 /// A database and a key.
 pub(crate) type DbKey = (usize, Box<[u8]>);
+
+/// All keys of one database, in a map that is ordered by database and key.
+pub(crate) fn keys_of_database(db: usize) -> Range<DbKey> {
+    (db, Box::default())..(db + 1, Box::default())
+}
 
 /// The timer of a queue that has jobs to remove or to resume because users have changed.
 pub(crate) const AT_ONCE: u64 = 0;
@@ -26,17 +32,49 @@ pub(crate) struct Timers {
     uncounted: BTreeSet<DbKey>,
     /// The value of the user change counter that the timers are based on.
     users: Option<u64>,
+    /// Set while rollback is possible.
+    undo_log: Option<UndoLog>,
+}
+
+/// What a rollback of the running element restores.
+#[derive(Debug)]
+struct UndoLog {
+    /// The keys that it has added to [`Timers::changed`].
+    newly_changed: Vec<DbKey>,
+    /// [`JobCounts::added`] at its start.
+    added_jobs: Counts,
 }
 
 impl Timers {
     /// Called when a queue has changed or a client blocks on it.
     pub(crate) fn changed(&mut self, db: usize, key: &[u8]) {
-        self.changed.insert((db, key.into()));
+        let is_new = self.changed.insert((db, key.into()));
+        if is_new && let Some(undo) = &mut self.undo_log {
+            undo.newly_changed.push((db, key.into()));
+        }
+    }
+
+    fn change_all(&mut self, places: Vec<DbKey>) {
+        places.into_iter().for_each(|(db, key)| self.changed(db, &key));
+    }
+
+    /// Starts the undo log. Its cost does not depend on the keys that earlier elements of the entry have changed.
+    pub(crate) fn begin_undo(&mut self) {
+        self.undo_log = Some(UndoLog { newly_changed: Vec::new(), added_jobs: self.owners.added.clone() });
+    }
+
+    /// Ends the undo log, and rolls the changes back if `undone`.
+    pub(crate) fn end_undo(&mut self, undone: bool) {
+        let Some(undo) = self.undo_log.take().filter(|_| undone) else { return };
+        for place in &undo.newly_changed {
+            self.changed.remove(place);
+        }
+        self.owners.added = undo.added_jobs;
     }
 
     /// Called when the home regions of keys have changed.
     pub(crate) fn all_keys_changed(&mut self) {
-        self.changed.extend(self.times.keys().cloned());
+        self.change_all(self.times.keys().cloned().collect());
     }
 
     /// Called when a database was flushed.
@@ -46,17 +84,20 @@ impl Timers {
 
     /// Called when two databases were swapped. With `with_new`, queues that the current entry has created keep their timers too.
     pub(crate) fn swapped(&mut self, a: usize, b: usize, with_new: bool) {
-        let known = self.owners.places().chain(&self.changed).chain(&self.uncounted);
-        let known = known.filter(|(db, _)| [a, b].contains(db));
-        let places: Vec<_> = known.flat_map(|(_, key)| [(a, key.clone()), (b, key.clone())]).collect();
-        if with_new {
-            self.changed.extend(places)
-        } else {
-            self.uncounted.extend(places)
+        let in_both = |(_, key): &DbKey| [(a, key.clone()), (b, key.clone())];
+        let (mut known, mut timed) = (Vec::new(), Vec::new());
+        for db in BTreeSet::from([a, b]) {
+            let pending = [&self.changed, &self.uncounted].map(|places| places.range(keys_of_database(db)));
+            known.extend(self.owners.places_in(db).chain(pending.into_iter().flatten()).flat_map(in_both));
+            timed.extend(self.times.range(keys_of_database(db)).flat_map(|(place, _)| in_both(place)));
         }
-        let keys: Vec<_> =
-            self.times.keys().filter(|(db, _)| [a, b].contains(db)).map(|(_, key)| key.clone()).collect();
-        keys.iter().for_each(|key| [a, b].iter().for_each(|db| self.changed(*db, key)));
+
+        if with_new {
+            self.change_all(known);
+        } else {
+            self.uncounted.extend(known);
+        }
+        self.change_all(timed);
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -70,7 +111,7 @@ impl Timers {
     /// Marks all queues with jobs of users as changed, once for each change of users.
     pub(crate) fn on_users_changed(&mut self, change: u64) {
         if self.users.replace(change) != Some(change) {
-            self.changed.extend(self.owners.places().cloned());
+            self.change_all(self.owners.places().cloned().collect());
         }
     }
 
@@ -93,6 +134,7 @@ impl Timers {
     }
 
     pub(crate) fn take_changed(&mut self) -> BTreeSet<DbKey> {
+        debug_assert!(self.undo_log.is_none(), "timers are recomputed between elements");
         std::mem::take(&mut self.changed)
     }
 
@@ -116,7 +158,8 @@ impl Timers {
     /// Called when a lock on the whole shard is released. Timers that were set or became due meanwhile are recomputed, as they are on a
     /// replica that was restored under the lock.
     pub(crate) fn resume(&mut self, now_ms: u64) {
-        self.changed.extend(self.due(now_ms).into_iter().chain(std::mem::take(&mut self.suspended)));
+        let suspended = std::mem::take(&mut self.suspended);
+        self.change_all(self.due(now_ms).into_iter().chain(suspended).collect());
     }
 
     /// The keys of all queues. Some may have been deleted since.

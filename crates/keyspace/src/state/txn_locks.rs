@@ -229,6 +229,11 @@ impl TxnLocks {
         self.whole.or_else(|| self.by_key.get(key).copied()).or_else(|| self.range_holder(key))
     }
 
+    /// The approximate memory of the locks and commit records.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// Whether the byte limit allows more locks (R39).
     pub(crate) fn has_room(&self) -> bool {
         self.bytes < BYTES_MAX || is_injected(Bug::CommitRecordsUnbounded)

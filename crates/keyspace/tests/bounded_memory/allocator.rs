@@ -11,6 +11,7 @@ use quorate_memory::allocated_bytes;
 
 static USED: AtomicUsize = AtomicUsize::new(0);
 static PEAK: AtomicUsize = AtomicUsize::new(0);
+static CALLS: AtomicUsize = AtomicUsize::new(0);
 
 struct Counting;
 
@@ -21,6 +22,7 @@ static ALLOCATOR: Counting = Counting;
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         let bytes = allocated_bytes(layout.size());
+        CALLS.fetch_add(1, Relaxed);
         PEAK.fetch_max(USED.fetch_add(bytes, Relaxed) + bytes, Relaxed);
         // SAFETY: the caller upholds the same contract.
         unsafe { System.alloc(layout) }
@@ -41,6 +43,13 @@ pub(crate) fn exclusive() -> MutexGuard<'static, ()> {
 
 pub(crate) fn used() -> usize {
     USED.load(Relaxed)
+}
+
+/// The number of allocations during a call.
+pub(crate) fn allocations_of(run: impl FnOnce()) -> usize {
+    let before = CALLS.load(Relaxed);
+    run();
+    CALLS.load(Relaxed) - before
 }
 
 /// The most bytes that were in use during a call.

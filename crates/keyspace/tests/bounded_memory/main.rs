@@ -1,19 +1,22 @@
 //! Compares the memory of a keyspace, as the allocator sees it, with the keyspace's own counts and limits (R201, R202).
 
 mod allocator;
+mod bookkeeping;
 mod counts;
 mod limits;
 #[allow(dead_code, reason = "shared with the other test program")]
 #[path = "../families/lines.rs"]
 mod lines;
 mod random;
+mod scaling;
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use lines::Line;
 use quorate_inject::Bug;
 use quorate_keyspace::batch::{BatchBuilder, Header, SEMANTICS};
-use quorate_keyspace::{Keyspace, NoHost, Outcome, ReadView, STACK_BYTES, Workers};
+use quorate_keyspace::{Host, Keyspace, NoHost, Outcome, ReadView, Reply, STACK_BYTES, Workers};
+use quorate_resp::Protocol;
 
 const MB: usize = 1 << 20;
 const HOUR_MS: u64 = 3_600_000;
@@ -72,6 +75,18 @@ impl Node {
     }
 
     fn apply_batch(&mut self, batch: BatchBuilder) {
+        self.apply_for(batch, &mut NoHost);
+    }
+
+    /// Opens a ONCE session. The next ones get the following numbers.
+    fn open_session(&mut self) -> usize {
+        let (mut batch, mut reply) = (BatchBuilder::new(), Vec::new());
+        batch.command(0, &[b"ONCE"]);
+        self.apply_for(batch, &mut Reply::new(&mut reply, Protocol::Resp2));
+        String::from_utf8_lossy(&reply[1..]).trim_end().parse().unwrap()
+    }
+
+    fn apply_for(&mut self, batch: BatchBuilder, host: &mut dyn Host) {
         let index = self.keyspace.index() + 1;
         let header = Header {
             semantics: SEMANTICS,
@@ -84,7 +99,7 @@ impl Node {
             ..Header::default()
         };
         let cores = self.cores.as_ref().map(|cores| cores as &dyn Workers);
-        let applied = self.keyspace.apply_with(index, 1, &batch.finish(&header), &mut NoHost, cores);
+        let applied = self.keyspace.apply_with(index, 1, &batch.finish(&header), host, cores);
         assert_eq!(applied.outcome, Outcome::Applied);
     }
 
@@ -113,10 +128,10 @@ impl Node {
     }
 }
 
-/// A command. `#` stands for the number, `~` for a space within a word, and `%100` for the number padded to 100 bytes.
+/// A command. `#` stands for the number, `^` for `#`, `~` for a space within a word, and `%100` for the number padded to 100 bytes.
 fn line(text: &str, n: usize) -> Line {
     let word = |word: &str| {
-        let word = word.replace('#', &n.to_string()).replace('~', " ");
+        let word = word.replace('#', &n.to_string()).replace('^', "#").replace('~', " ");
         let Some((start, rest)) = word.split_once('%') else { return word.into_bytes() };
         let (len, end) = rest.split_at(rest.bytes().take_while(u8::is_ascii_digit).count());
         [start, &n.to_string(), &"x".repeat(len.parse().unwrap()), end].concat().into_bytes()

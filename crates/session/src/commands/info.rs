@@ -208,6 +208,7 @@ fn memory(cx: &Cx<'_>, out: &mut String) {
         "mem_clients_normal": usage.clients,
         "mem_cluster_links": queues.used_by(MemoryUse::Bus),
         "mem_aof_buffer": cx.node.replica.consensus().log().stats().bytes_pending,
+        "mem_bookkeeping": cx.node.shards.sum(|shard| shard.with_keyspace(Keyspace::bookkeeping_bytes) as u64),
         "mem_speculation_peak": cx.node.speculation_peak_bytes(),
         "mem_allocator": cx.node.process.allocator,
         "active_defrag_running": 0,

@@ -69,6 +69,7 @@ impl Node {
             ("read_snapshots", sum(|retained| retained.views)),
             ("snapshot_scans", sum(|retained| retained.scans)),
             ("region_checkpoints", sum(|retained| retained.regions)),
+            ("excess_bookkeeping", sum(|retained| retained.bookkeeping)),
             ("forwarded_replies", self.forwarded_reply_bytes() as u64),
             ("search_queries", self.process.search_memory.bytes() as u64),
             ("search_backlog", self.search.indexer.retained_bytes() as u64),

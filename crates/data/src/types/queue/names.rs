@@ -17,6 +17,13 @@ fn parse_uid(text: &[u8]) -> Option<u64> {
 }
 
 impl Queue {
+    /// The job number that an ID may stand for, at any cluster version. Apart from that job, an ID finds only jobs with it as their name.
+    #[must_use]
+    pub fn number_in_id(id: &[u8]) -> Option<u64> {
+        let as_before_version_8 = || std::str::from_utf8(id).ok()?.parse().ok();
+        parse_number(id).or_else(as_before_version_8).or_else(|| parse_uid(id))
+    }
+
     /// The finished or the unfinished jobs with a name.
     pub(super) fn of_name(&self, name: &[u8], is_over: bool) -> impl Iterator<Item = &Job> {
         let names = &self.names[usize::from(is_over)];

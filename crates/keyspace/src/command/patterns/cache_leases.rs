@@ -65,8 +65,12 @@ pub(crate) fn getlease(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome
         });
     }
     let (leases, owner) = (&ctx.keyspace.meta.leases, ctx.keyspace.new_owner());
-    let is_full =
-        if ctx.keyspace.level().owns_sessions { leases.is_full_for(owner, key) } else { leases.is_full() };
+    let share = ctx.keyspace.bookkeeping_share();
+    let is_full = if ctx.keyspace.level().owns_sessions {
+        leases.is_full_for(owner, key, share)
+    } else {
+        leases.is_full()
+    };
     let token = match is_wanted && !is_taken {
         true if is_full => return Err(TOO_MANY),
         true => Some(ctx.keyspace.next_fencing_token()),

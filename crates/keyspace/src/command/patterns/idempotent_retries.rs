@@ -247,7 +247,7 @@ impl Keyspace {
         // A request that failed without changing anything is not recorded, so it can be retried.
         if !is_error || self.version() != version {
             let done = recorded
-                .map_or(OnceResult { user, hash, reply: None }, |bytes| OnceResult::new(user, hash, bytes));
+                .map_or(OnceResult { user, hash, reply: None }, |bytes| OnceResult::new(user, hash, &bytes));
             self.put_once_result(number.pair(), &done);
             self.send_result(number.pair(), &done);
             self.meta.sessions.record(number.session, number.n, done);

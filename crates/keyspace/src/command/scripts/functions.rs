@@ -80,8 +80,9 @@ pub(crate) fn load(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         replace = true;
     }
     let (name, library) = read_library(ctx.keyspace, code, replace)?;
-    let others = ctx.keyspace.scripts.libraries.iter().filter(|(other, _)| **other != name);
-    check_names(others.map(|(_, other)| other), &library)?;
+    let others = ctx.keyspace.scripts.libraries.sharing_functions_with(&library);
+    check_names(others.filter(|(other, _)| **other != name).map(|(_, other)| other), &library)?;
+    ctx.keyspace.check_room_for_libraries([(&name, &library)], false)?;
     ctx.keyspace.set_library(&name, Some(library));
     reply.bulk(name.as_bytes());
     Ok(())
@@ -230,6 +231,7 @@ pub(crate) fn restore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
         PayloadError::TooLarge => TOO_LARGE,
     })?;
     let new = new_libraries(ctx.keyspace, &sources, policy)?;
+    ctx.keyspace.check_room_for_libraries(&new, policy == Policy::Flush)?;
     if policy == Policy::Flush {
         flush_all(ctx.keyspace);
     }

@@ -407,6 +407,7 @@ impl<'a> Calls<'a> for ScriptCalls<'a> {
 pub(crate) fn script_load(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let code = ctx.arg(2);
     let script = Script::new(code, Sha::of(code))?;
+    ctx.keyspace.check_room_for_script(&script.code.sha, code)?;
     script.compile(ctx.keyspace)?;
     ctx.keyspace.cache_script(script.code.sha, code, true);
     reply.bulk(script.code.sha.to_string().as_bytes());

@@ -5,10 +5,11 @@ use quorate_data::level::{Behaviour, behaviour};
 
 use crate::command::Command;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
-use crate::command::permissions::{RuleError, categories, category_of, check_level};
+use crate::command::permissions::{categories, category_of, check_level};
 use crate::command::reply::Reply;
 use crate::command::{Categories, Props, lookup, lookup_session_only, resolve, unknown_at};
-use crate::state::users::DEFAULT_NAME;
+use crate::state::bookkeeping::NO_ROOM_FOR_USERS;
+use crate::state::users::{Acl, DEFAULT_NAME};
 
 type Outcome = Result<(), CommandError>;
 
@@ -22,10 +23,28 @@ pub(crate) fn setuser(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
         reply.ok();
         return Ok(());
     }
-    let all_channels = ctx.keyspace.all_channels();
-    let changed = ctx.keyspace.change_users(|users| users.set(name, rules, all_channels));
-    changed.map_err(|error: RuleError| error.error().clone())?;
-    ctx.keyspace.end_forbidden_leases();
+
+    let keyspace = &mut *ctx.keyspace;
+    let mut users = Acl::clone(keyspace.users());
+    let has_changed =
+        users.set(name, rules, keyspace.all_channels()).map_err(|error| error.error().clone())?;
+
+    // A rule that forbids a command takes memory too, but a revocation must not fail.
+    let revokes = |rule: &&[u8]| rule.starts_with(b"-") || rule.eq_ignore_ascii_case(b"off");
+    let is_revocation = keyspace.users().get(name).is_some() && rules.iter().all(revokes);
+    if !is_revocation && !keyspace.has_room_for_bookkeeping(keyspace.users().memory_bytes, users.memory_bytes)
+    {
+        return Err(NO_ROOM_FOR_USERS);
+    }
+
+    let has_leases = users.get(name).is_some_and(|user| keyspace.meta.leases.has_owner(user.number()));
+    keyspace.change_users(|old| {
+        *old = users;
+        Ok::<_, CommandError>(has_changed)
+    })?;
+    if has_leases || !keyspace.level().skips_unaffected_state {
+        keyspace.end_forbidden_leases();
+    }
     reply.ok();
     Ok(())
 }

@@ -116,6 +116,11 @@ impl Conflicts {
         }
     }
 
+    /// The approximate memory of the list.
+    pub(crate) fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     /// The ID of the first conflict in the list.
     pub(crate) fn oldest_id(&self) -> u64 {
         self.totals.count + 1 - self.list.len() as u64

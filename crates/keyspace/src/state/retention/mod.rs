@@ -30,13 +30,15 @@ pub struct Retained {
     pub scans: usize,
     /// The merge state of an active-active region, with its checkpoint and its rebuild.
     pub regions: usize,
+    /// The replicated state beside the keys, as far as it exceeds a quarter of `maxmemory` (R215).
+    pub bookkeeping: usize,
 }
 
 impl Retained {
     /// The sum of all owners.
     #[must_use]
     pub fn total(&self) -> usize {
-        self.lazy_free + self.history + self.views + self.scans + self.regions
+        self.lazy_free + self.history + self.views + self.scans + self.regions + self.bookkeeping
     }
 }
 
@@ -68,6 +70,7 @@ impl Keyspace {
             views: views.bytes() + flushed.kept_bytes() - flushed_in_history,
             scans: scans.map(SnapshotScan::retained_bytes).sum::<usize>() + flushed.scanned_bytes(),
             regions: regions.as_ref().map_or(0, |regions| regions.retained_bytes()),
+            bookkeeping: self.excess_bookkeeping_bytes(),
         }
     }
 

@@ -63,6 +63,8 @@ pub struct Acl {
     pub(crate) next: u64,
     /// The total size of all rules.
     pub(crate) bytes: usize,
+    /// The approximate memory of all users.
+    pub(crate) memory_bytes: usize,
     /// Whether the default user is unrestricted.
     is_open: bool,
 }
@@ -111,7 +113,7 @@ impl Default for Acl {
     /// Only the default user, with all permissions and no password.
     fn default() -> Self {
         let (users, numbers) = (Tree::new(), Tree::new());
-        let mut acl = Self { users, numbers, next: NODE_USER + 1, bytes: 0, is_open: true };
+        let mut acl = Self { users, numbers, next: NODE_USER + 1, bytes: 0, memory_bytes: 0, is_open: true };
         acl.insert(User::everything(DEFAULT_USER, DEFAULT_NAME.into()));
         acl
     }
@@ -161,6 +163,7 @@ impl Acl {
         let user = self.users.remove_at(&ByName(name));
         self.numbers.remove_at(&ByNumber(user.number()));
         self.bytes -= user.bytes();
+        self.memory_bytes -= user.memory_bytes();
         true
     }
 
@@ -191,9 +194,11 @@ impl Acl {
         let user = Arc::new(user);
         let (name, number) = (ByName(user.name()), ByNumber(user.number()));
         self.bytes += user.bytes();
+        self.memory_bytes += user.memory_bytes();
         match self.users.find(&name) {
             Some(old) => {
                 self.bytes -= old.bytes();
+                self.memory_bytes -= old.memory_bytes();
                 self.users.update_at(&name, |old| *old = user.clone());
                 self.numbers.update_at(&number, |old| *old = user.clone());
             }

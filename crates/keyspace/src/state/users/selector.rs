@@ -5,6 +5,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_data::glob;
 
 use super::commands::Commands;
+use crate::state::bookkeeping::block_bytes;
+
+/// The memory of a selector without its patterns and command rules.
+const SELECTOR_BYTES: usize = 160;
+/// The memory of a pattern or a command rule without its text.
+const RULE_BYTES: usize = 20;
+/// The memory of the set of allowed commands, which only a selector with command rules allocates.
+const ALLOWED_BYTES: usize = 64;
 
 /// Commands, and the keys and channels that they may be used with.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -71,6 +79,21 @@ impl Selector {
         }
         let mut seen = BTreeSet::new();
         self.channels.retain(|channel| seen.insert(channel.clone()));
+
+        self.keys.shrink_to_fit();
+        self.channels.shrink_to_fit();
+        self.commands.rules.shrink_to_fit();
+    }
+
+    /// Its approximate memory.
+    pub(super) fn memory_bytes(&self) -> usize {
+        let rules = &self.commands.rules;
+        let keys = self.keys.iter().map(|key| key.pattern.len());
+        let channels = self.channels.iter().map(|channel| channel.len());
+        let lengths = keys.chain(channels).chain(rules.iter().map(|rule| rule.len()));
+
+        let of_rules: usize = lengths.map(|len| RULE_BYTES + block_bytes(len)).sum();
+        SELECTOR_BYTES + of_rules + if rules.is_empty() { 0 } else { ALLOWED_BYTES }
     }
 
     pub(crate) fn is_everything(&self) -> bool {

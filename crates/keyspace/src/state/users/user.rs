@@ -1,6 +1,10 @@
 //! An ACL user.
 
 use super::{Name, selector::Selector};
+use crate::state::bookkeeping::block_bytes;
+
+/// The memory of a user without its name, passwords and selectors.
+const USER_BYTES: usize = 160;
 
 /// SHA-256 of a password.
 pub(crate) type Hash = [u8; 32];
@@ -22,6 +26,8 @@ pub struct User {
     unrestricted: bool,
     /// The size of its rules, derived from the other fields.
     bytes: usize,
+    /// See [`Self::memory_bytes`].
+    memory_bytes: usize,
 }
 
 impl User {
@@ -37,6 +43,7 @@ impl User {
             selectors: vec![Selector::nothing(all_channels)],
             unrestricted: false,
             bytes: 0,
+            memory_bytes: 0,
         }
     }
 
@@ -99,6 +106,11 @@ impl User {
         self.bytes
     }
 
+    /// Its approximate memory. It depends only on its name and rules, because apply limits it.
+    pub(crate) fn memory_bytes(&self) -> usize {
+        self.memory_bytes
+    }
+
     /// Whether another user has the same passwords and permissions.
     #[must_use]
     pub fn has_rules_of(&self, other: &Self) -> bool {
@@ -111,5 +123,11 @@ impl User {
         self.selectors.iter_mut().for_each(Selector::merge_patterns);
         self.unrestricted = self.selectors.iter().any(Selector::is_everything);
         self.bytes = self.words().map(|word| word.len()).sum();
+
+        self.selectors.shrink_to_fit();
+        self.passwords.shrink_to_fit();
+        let of_selectors: usize = self.selectors.iter().map(Selector::memory_bytes).sum();
+        self.memory_bytes =
+            USER_BYTES + block_bytes(self.name.len()) + self.passwords.as_flattened().len() + of_selectors;
     }
 }
