@@ -10,7 +10,7 @@ PADDING = "x" * 30_000
 
 @pytest.mark.parametrize("shards", [1, 2])
 def test_bookkeeping_evicts_no_keys(make_cluster, shards):
-    settings = [f"shards={shards}", "shard-logs=separate", "maxmemory=8mb", "maxmemory-policy=allkeys-lru"]
+    settings = [f"shards={shards}", "shard-logs=separate", f"maxmemory={8 * shards}mb", "maxmemory-policy=allkeys-lru"]
     node = make_cluster(settings).start(1).nodes[0]
     eventually(lambda: node.status()["slots-to-move"] == 0, "all shards have their slots")
     with node.connect(timeout=60) as client:

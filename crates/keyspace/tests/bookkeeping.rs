@@ -138,6 +138,25 @@ fn small_commands_can_block_without_room() {
 }
 
 #[test]
+fn new_consumers_have_a_reserve_while_memory_is_short() {
+    const ADD_CONSUMERS: &str = "for n = 1, 999 do redis.call('xgroup', 'createconsumer', 's', 'g', n) end";
+    let read = |name| ["XREADGROUP", "GROUP", "g", name, "STREAMS", "s", ">"];
+    let long_name = "x".repeat(2000);
+    let mut cache = Cache::new(SEMANTICS);
+    cache.run(&["XGROUP", "CREATE", "s", "g", "$", "MKSTREAM"]);
+    cache.run(&["EVAL", ADD_CONSUMERS, "0"]);
+
+    cache.memory_short = true;
+    let refused = [&long_name, "last", "new", "last"].map(|name| cache.refuses(&read(name)));
+    assert_eq!(refused, [true, false, true, false]);
+    assert!(cache.refuses(&["XCLAIM", "s", "g", "new", "0", "1-1"]));
+    assert!(cache.refuses(&["XAUTOCLAIM", "s", "g", "new", "0", "0"]));
+
+    cache.memory_short = false;
+    assert!(!cache.refuses(&read("new")));
+}
+
+#[test]
 fn the_least_recently_used_session_makes_room() {
     let mut cache = Cache::new(SEMANTICS);
     cache.run(&["SET", "k", &"x".repeat(60_000)]);

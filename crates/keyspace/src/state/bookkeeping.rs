@@ -7,6 +7,7 @@
 //! - All kinds together count towards `maxmemory` with at most one such share. That concerns only the leader, at any cluster version.
 
 use quorate_data::error::CommandError;
+use quorate_data::types::stream::Group;
 use quorate_inject::{Bug, is_injected};
 use quorate_script::{Libraries, Library, Sha};
 
@@ -19,6 +20,9 @@ const SHARE_DIVISOR: usize = 4;
 const RESERVE_BYTES: usize = 1 << 20;
 /// A command of this size may always block. A connection has only one, and takes more memory than that itself.
 const SMALL_BLOCKED_BYTES: usize = 4 << 10;
+/// While memory is short, a read creates its consumer only in a group with fewer than this many, and only with a name up to this length.
+const RESERVE_CONSUMERS: usize = 1000;
+const RESERVE_NAME_BYTES: usize = 1 << 10;
 
 /// The excess that does not count is at most `maxmemory`, or this if it is more. Older cluster versions have no other limit for some kinds.
 const EXCESS_BYTES: usize = 64 << 20;
@@ -90,6 +94,16 @@ impl Keyspace {
         let [before, after] =
             [old.bytes(), kept.bytes_with(new)].map(|bytes| self.scripts.loaded_bytes() + bytes);
         if self.has_room_for_bookkeeping(before, after) { Ok(()) } else { Err(NO_ROOM_FOR_SCRIPTS) }
+    }
+
+    /// Refuses a new consumer beyond the reserve of its group, while memory is short. Reads and claims create consumers, and are not
+    /// refused as a whole, because they drain a stream (R68).
+    pub(crate) fn check_room_for_consumer(&self, group: &Group, name: &[u8]) -> Result<(), CommandError> {
+        if !self.memory_short || self.bookkeeping_share().is_none() || group.consumer(name).is_some() {
+            return Ok(());
+        }
+        let is_in_reserve = group.consumers().len() < RESERVE_CONSUMERS && name.len() <= RESERVE_NAME_BYTES;
+        if is_in_reserve { Ok(()) } else { Err(CommandError::OOM) }
     }
 
     /// Evicts the scripts from EVAL that exceed their share.

@@ -8,26 +8,33 @@ use std::io;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_cluster::config::UserLine;
-use quorate_env::{Env, Op, Queue};
+use quorate_env::{Env, Op, Queue, clock};
 use quorate_keyspace::acl::Acl;
 use tokio::sync::oneshot;
+use xxhash_rust::xxh3::xxh3_128;
 
 /// The file name in the data directory. Each line is a user, in the format of ACL LIST.
 const FILE: &str = "users";
 /// A sanity limit on the file size. The limit on the users themselves is lower.
 const BYTES_MAX: u64 = 1 << 30;
 const LINE_START: &[u8] = b"user ";
+/// A file of more than `SMALL_BYTES` is rewritten at no more than this rate.
+const BYTES_PER_MS: usize = 2 << 10;
+const SMALL_BYTES: usize = 16 << 10;
 
 /// The cached users and their file.
 pub(super) struct UserCache {
     env: Env,
     path: Arc<Path>,
     users: RefCell<Option<Arc<Acl>>>,
-    /// The contents of the file, or of the write in progress.
-    text: RefCell<Bytes>,
+    /// The hash of the file, or of the write in progress. The text itself would double the memory of the users.
+    digest: Cell<u128>,
+    /// The users have changed since the last write began.
+    is_outdated: Cell<bool>,
     is_writing: Cell<bool>,
 }
 
@@ -40,7 +47,8 @@ impl UserCache {
             Bytes::new()
         });
         let users = RefCell::new(parse(&text).map(Arc::new));
-        Self { env, path, users, text: RefCell::new(text), is_writing: Cell::new(false) }
+        let digest = Cell::new(xxh3_128(&text));
+        Self { env, path, users, digest, is_outdated: Cell::new(false), is_writing: Cell::new(false) }
     }
 
     pub(super) fn users(&self) -> Option<Arc<Acl>> {
@@ -50,6 +58,7 @@ impl UserCache {
     /// Saves the users in the background. While a write is in progress, only the latest version waits.
     pub(super) fn save(self: &Rc<Self>, users: Arc<Acl>) {
         *self.users.borrow_mut() = Some(users);
+        self.is_outdated.set(true);
         if !self.is_writing.replace(true) {
             let this = self.clone();
             tokio::task::spawn_local(async move { this.write().await });
@@ -57,12 +66,20 @@ impl UserCache {
     }
 
     async fn write(&self) {
-        while let Some(text) = self.users().map(|users| text_of(&users)).filter(|t| *t != *self.text.borrow())
-        {
-            *self.text.borrow_mut() = text.clone();
+        while self.is_outdated.replace(false) {
+            let Some(text) = self.users().map(|users| text_of(&users)) else { break };
+            let (digest, bytes) = (xxh3_128(&text), text.len());
+            if self.digest.replace(digest) == digest {
+                continue;
+            }
             if let Err(error) = replace(&self.env, &self.path, text).await {
                 tracing::warn!(%error, "cannot write the cached ACL users to the data directory");
                 break;
+            }
+
+            // A write costs the size of all users, so the changes of a pause share the next one (R216).
+            if bytes > SMALL_BYTES {
+                clock::sleep(Duration::from_millis((bytes / BYTES_PER_MS) as u64)).await;
             }
         }
         self.is_writing.set(false);
@@ -96,7 +113,8 @@ pub(crate) async fn replace(env: &Env, path: &Arc<Path>, text: Bytes) -> io::Res
 }
 
 fn text_of(users: &Acl) -> Bytes {
-    let mut text = Vec::new();
+    // A buffer that doubles could take twice the memory of the users.
+    let mut text = Vec::with_capacity(users.iter().map(|user| user.line().len() + 1).sum());
     for user in users.iter() {
         text.extend(user.line());
         text.push(b'\n');

@@ -32,6 +32,8 @@ const FILE: &str = "configured";
 const USER_PREFIX: &str = "user ";
 /// Beyond this many entries, users that are not configured are not recorded.
 const RECORD_MAX: usize = 10_000;
+/// Nor are users with a longer name, because the record outlives them and no limit of `maxmemory` covers it.
+const RECORDED_NAME_BYTES_MAX: usize = 256;
 /// How often the values of the cluster are compared with the record.
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -225,7 +227,7 @@ impl Configured {
             let present = Values::of_cluster(node);
             // A user that a command has created, and perhaps deleted since, is not created by a start.
             for user in node.access.users().iter().filter(|user| **user.name() != *DEFAULT_USER) {
-                if record.len() < RECORD_MAX {
+                if record.len() < RECORD_MAX && user.name().len() <= RECORDED_NAME_BYTES_MAX {
                     record.entry(user_setting(user.name())).or_default();
                 }
             }

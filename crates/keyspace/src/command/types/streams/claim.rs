@@ -146,6 +146,7 @@ pub(crate) fn xclaim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let level = ctx.keyspace.level();
     let (stream, group) = group_of(ctx)?;
     let args = ClaimArgs::parse(ctx.args, now_ms)?;
+    ctx.keyspace.check_room_for_consumer(group, consumer)?;
     let plan = plan_claim(stream, group, &args, now_ms);
     reply.measured_write(|reply| {
         reply.array(plan.claimed.len());
@@ -233,6 +234,7 @@ pub(crate) fn xautoclaim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outco
     let (key, name, consumer, now_ms) = (ctx.arg(1), ctx.arg(2), ctx.arg(3), ctx.time_ms());
     let (args, level) = (AutoclaimArgs::parse(ctx.args)?, ctx.keyspace.level());
     let (stream, group) = group_of(ctx)?;
+    ctx.keyspace.check_room_for_consumer(group, consumer)?;
     let (plan, next) = plan_autoclaim(stream, group, &args, now_ms);
     reply.array(3);
     reply_id(reply, next);

@@ -380,6 +380,13 @@ fn id_after(id: StreamId) -> StreamId {
 /// Replies to an `XREADGROUP` with the available entries, or null. Creates the consumer in either case.
 pub(crate) fn read_in_group(ctx: &mut WriteCtx<'_>, args: &ReadArgs<'_>, reply: &mut Reply<'_>) -> Outcome {
     let Some(group) = args.group else { return Err(CommandError::SYNTAX) };
+    if ctx.keyspace.memory_short {
+        // Not `get_stream`, which would count each hit twice.
+        let records = args.keys.iter().filter_map(|key| ctx.keyspace.record(ctx.db(), key));
+        for found in records.filter_map(|record| record.value.as_stream().ok()?.group(group.group)) {
+            ctx.keyspace.check_room_for_consumer(found, group.consumer)?;
+        }
+    }
     let (now_ms, mut shares) = (ctx.time_ms(), Vec::new());
     let most = super::claim::deliveries_max(ctx.keyspace.level());
     let open = reply.open();
