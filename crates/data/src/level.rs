@@ -115,6 +115,11 @@ pub struct Behaviour {
     pub has_search: bool,
     /// Every command is charged for its work and its memory, and a request beyond its limits fails.
     pub charges_commands: bool,
+    /// ONCE sessions, cache leases, blocked commands, scripts and users are each limited to a share of `maxmemory`.
+    pub bounds_bookkeeping: bool,
+    /// A change of a stream retries only one of the equal group readers that find nothing, and ACL SETUSER checks the cache leases only
+    /// if its user has any.
+    pub skips_unaffected_state: bool,
 }
 
 impl Behaviour {
@@ -172,6 +177,8 @@ impl Behaviour {
             has_module_types: eight,
             has_search: eight,
             charges_commands: level >= 9,
+            bounds_bookkeeping: level >= 9,
+            skips_unaffected_state: level >= 9,
         }
     }
 }
