@@ -287,6 +287,12 @@ bugs! {
     UpgradeWithoutAllMembers,
     /// A log entry that contains a marker string crashes every process that applies it.
     EntryCrashesProcess,
+    /// The same, but at once and without a panic, so that the process can neither log nor record anything.
+    EntryAbortsProcess,
+    /// A request is discarded although another member has applied it. The marker string crashes the process.
+    DiscardIgnoresAppliedReplica,
+    /// The entry of a discarded request stays in the log, for new members and backups. The marker string crashes the process.
+    DiscardedRequestReplayed,
     /// A copy of a data directory started on another host replaces the member that is still running (R5).
     CopyTakesOver,
     /// Membership changes proceed without waiting for the other shards to follow shard 0 (R19).

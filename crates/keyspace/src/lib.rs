@@ -81,6 +81,7 @@ pub use self::command::reply::{
 };
 pub use self::entry::apply::{Applied, Host, NoHost, Outcome};
 pub use self::entry::batch::{self, Element};
+pub use self::entry::discard;
 pub use self::entry::jobs::DueCall;
 pub use self::restore::merge::MergeError;
 pub use self::restore::reload::ReloadError;
@@ -93,6 +94,7 @@ pub use self::state::keyspace::{
     DATABASES_DEFAULT, DATABASES_SETTING, DatabaseStats, Expiry, GatewayCursor, Keyspace,
 };
 pub use self::state::reports::{Calls, Report, Reported};
+pub use self::state::request_observer::{Request, RequestFate, RequestKind, RequestObserver};
 pub use self::state::settings::Settings;
 pub use self::state::slot::{SLOTS, shard, slot};
 pub use command::generic::databases::flush_options;

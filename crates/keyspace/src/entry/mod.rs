@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`batch`] | the encoding of an entry: commands, time and seed |
 //! | `apply` | executing the commands in order |
+//! | [`discard`] | describing the requests of an entry, and leaving out those that the operator discards |
 //! | `atomic` | transactions that have no effect if a command fails |
 //! | `read_only` | executing transactions and scripts that cannot write outside the log |
 //! | `transaction_reads` | measuring the reads of a transaction ahead |
@@ -19,6 +20,7 @@
 //! | `txn_records` | parsing the two-phase commit commands of an entry, for recovery |
 
 pub mod batch;
+pub mod discard;
 
 pub(crate) mod apply;
 mod atomic;

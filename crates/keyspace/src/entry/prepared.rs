@@ -47,6 +47,7 @@ impl Keyspace {
                 continue;
             };
             let Ok((_, mut reader)) = BatchReader::new(&prepared.payload) else { continue };
+            self.begin_prepared(reader.clone());
             let header = Header { seed: Random::for_command(seed, tid.node, tid.n), ..Header::default() };
             let (mut group, mut n) = (SmallVec::<[Element<'_>; GROUP]>::new(), 0);
             while reader.next_elements(GROUP, &mut group).is_ok() && !group.is_empty() {
@@ -58,6 +59,7 @@ impl Keyspace {
                 self.known_hash = KnownHash::default();
                 group.clear();
             }
+            self.end_indirect();
             self.begin_command();
             self.release_locks(tid);
             self.end_command();

@@ -6,6 +6,7 @@ use quorate_data::random::Random;
 
 use super::apply::{Host, Replies};
 use super::batch::{Args, BatchBuilder, Element};
+use super::discard::DISCARDED;
 use super::fetch::{ServeDecision, SetAside};
 use crate::command::invoke::meter::CallContext;
 use crate::command::patterns::job_queues::has_outcome;
@@ -15,6 +16,7 @@ use crate::command::routing::{keys_of, resolve_any};
 use crate::state::blocked_clients::{BlockRequest, BlockedClient, BlockedId, BlockedOn, UnblockReason};
 use crate::state::changes::Effect;
 use crate::state::keyspace::Keyspace;
+use crate::state::request_observer::{RequestFate, RequestKind};
 
 /// The current element, as every replica sees it.
 pub(crate) struct ElementContext {
@@ -273,10 +275,16 @@ impl Keyspace {
         let args = line_of(client);
         let (mut waits_on, ready) = (false, self.blocked.ready_count());
         (self.caller, self.retried) = (client.user, Some(client.id));
+        let fate = self.begin_indirect(RequestKind::Blocked, client.user, client.db, &args);
         Replies::reply_to_blocked(replies, self.level(), host, client.id, &mut |reply| {
+            if fate == RequestFate::Discard {
+                reply.reject(None, CallContext::Client, &DISCARDED);
+                return true;
+            }
             waits_on = self.execute_or_block(client.db, &args, seed, reply).wait.is_some();
             !waits_on
         });
+        self.end_indirect();
         self.retried = None;
         if waits_on {
             // A read that finds nothing still updates its consumer in the stream, but that cannot serve any client.

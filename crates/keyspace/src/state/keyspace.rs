@@ -116,6 +116,8 @@ pub struct Keyspace {
     pub(crate) caller: u64,
     /// The blocked command that is being retried; not replicated.
     pub(crate) retried: Option<BlockedId>,
+    /// Local to this node; not replicated.
+    pub(crate) request_observer: Option<Arc<dyn super::request_observer::RequestObserver>>,
     /// The number of changes to users since this keyspace was created; not replicated.
     users_changes: u64,
     /// A hash of the effects of the current entry on keys, for the running digest.
@@ -342,6 +344,7 @@ impl Keyspace {
             events: EventBuffer::default(),
             caller: DEFAULT_USER,
             retried: None,
+            request_observer: None,
             renames: Renames::default(),
             reports: Reports::default(),
             users_changes: 0,

@@ -24,6 +24,7 @@
 //! | `blocked_clients`, `subscribers` | clients blocked on keys; pub/sub subscriber counts |
 //! | `events` | messages, keyspace notifications and invalidations for the node's clients |
 //! | `reports` | the commands that jobs have executed, for statistics and the audit log |
+//! | `request_observer` | tells the node which job or blocked command is running |
 //! | `psync_journal`, `deferred_effects`, `footprint` | the changes recorded for Redis replicas and for lost-writes files |
 //! | `deletions`, `definitions` | the deleted keys, and the users and settings, that a replay of lost writes checks |
 //! | `regions` | the state of an active-active region |
@@ -74,6 +75,7 @@ pub(crate) mod read_views;
 pub(crate) mod regions;
 pub mod renames;
 pub(crate) mod reports;
+pub(crate) mod request_observer;
 pub(crate) mod retention;
 pub(crate) mod rollback;
 mod search_cut;

@@ -16,6 +16,7 @@ use crate::command::routing::{resolve_any, unwrap_once};
 use crate::entry::lock_conflict::Disposition;
 use crate::state::access_set::WRITES_TOO_LARGE;
 use crate::state::keyspace::Keyspace;
+use crate::state::request_observer::{RequestFate, RequestKind};
 
 /// The internal command that records the progress of a job in its shard.
 const CALLED: &[u8] = b"\0called";
@@ -51,6 +52,7 @@ impl Keyspace {
         self.set_running_job(Some((db, key, job.number)));
         self.set_job_in_region(Some((db, key, job.number)));
         let steps = self.call_and_record(db, key, job, seed);
+        self.end_indirect();
         self.set_job_in_region(None);
         self.set_running_job(None);
         steps
@@ -66,6 +68,10 @@ impl Keyspace {
         let (words, refusal, meter) = self.prepare_call(job);
         let args: Vec<&[u8]> = words.iter().map(|word| &**word).collect();
         let call = Call { db, key, job, args: &args, refusal, seed, meter };
+        if self.begin_indirect(RequestKind::Job, call.user(), db, &args) == RequestFate::Discard {
+            self.discard_job(db, key, job);
+            return 0;
+        }
         self.scripts.take_steps();
         let (called, is_started) = match self.admit_call(&call) {
             Ok(()) => self.call_here(&call),
