@@ -19,6 +19,7 @@ LAYERS = {
         "clock codec timing",
         "changesets conflict_archive snapshot",
         "identity",
+        "discard progress",
         "dropped",
         "transport",
         "raft",

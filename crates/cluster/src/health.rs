@@ -269,6 +269,7 @@ impl Cluster {
         let liveness = self.liveness();
         let clocks = self.consensus().clock().skewed_members(self.node_id());
         let of_process = self.health().process_warnings.lock().expect("not poisoned").clone();
+        let holds = self.groups().into_iter().filter_map(|shard| shard.discard_warning());
         // A member that lacks only another shard still responds for shard 0, so the failure detector sees it as up. Only that shard's
         // leader knows.
         let lacking =
@@ -299,7 +300,9 @@ impl Cluster {
             .chain(liveness.disk_warnings(self.is_out_of_space()))
             .chain(liveness.clock_warnings(&clocks))
             .chain(self.failure_detector().timing_warnings(&self.consensus().timing().shared()))
-            .chain(of_process.into_values().map(|text| format!("node {}: {text}", self.node_id())))
+            .chain(
+                of_process.into_values().chain(holds).map(|text| format!("node {}: {text}", self.node_id())),
+            )
             .collect()
     }
 

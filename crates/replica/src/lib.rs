@@ -24,6 +24,7 @@
 //! | `raft` | openraft's storage, network and state machine; leader lease; membership; the RPC server |
 //! | `transport` | the cluster bus: framing, handshake, connections, Pub/Sub between nodes |
 //! | [`dropped`] | a copy of the files, made before acknowledged entries are dropped |
+//! | `discard`, `progress` | the operator's orders to discard a request; which request the node is applying |
 //! | `identity` | node identity, detection of copied data directories, the cluster secret |
 //! | `changesets`, `conflict_archive`, `snapshot` | the changesets and the older conflicts of an active-active region; snapshot files |
 //! | `clock`, `codec`, `timing` | the log's clock, encodings, Raft timeouts |
@@ -56,6 +57,7 @@ pub(crate) mod client;
 mod clock;
 pub(crate) mod codec;
 mod conflict_archive;
+mod discard;
 pub(crate) mod disk_space;
 pub mod dropped;
 pub(crate) mod durable;
@@ -64,6 +66,7 @@ pub mod fuzzing;
 mod histogram;
 mod identity;
 mod integrity;
+mod progress;
 pub(crate) mod raft;
 pub(crate) mod read;
 pub mod recovery;
@@ -81,12 +84,14 @@ pub use changesets::Changesets;
 pub use client::{Client, OrderedCallback};
 pub use clock::Clock;
 pub use conflict_archive::{ArchivedConflicts, ConflictArchive};
+pub use discard::{DiscardOrder, RUNBOOK, entry_name};
 pub use disk_space::DiskSpace;
 pub use histogram::Histogram;
 pub use identity::Identity;
 pub use identity::contradiction::Contradicted;
 pub use identity::timeline::{Ancestry, Lineage, Timeline, Transition};
 pub use integrity::{Comparisons, Integrity};
+pub use progress::{ApplyPosition, ApplyProgress, RECORD_FILE, RecordFile};
 pub use quorate_bus::secret::Secret;
 pub use quorate_keyspace::ReplyFormat;
 /// The stack size that the thread of a [`Replica`] needs.

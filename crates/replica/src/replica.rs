@@ -20,6 +20,7 @@
 //! | `backup` | streams a backup |
 //! | `full_digest` | computes a digest of all contents |
 //! | `comparison` | compares that digest with the other replicas in the background |
+//! | `discard` | holds before an entry, and applies it without the requests that the operator discards |
 //! | `stall_detection` | reports disk and CPU stalls |
 //! | `non_hosting` | serves a shard of which this node has no copy |
 //! | `witness` | the replica of a witness |
@@ -27,6 +28,7 @@
 pub(crate) mod apply;
 pub(crate) mod backup;
 pub(crate) mod comparison;
+mod discard;
 pub(crate) mod event_loop;
 pub(crate) mod events;
 pub(crate) mod executor;
@@ -244,6 +246,7 @@ pub(crate) struct Inner {
     pub(crate) keyspace: SharedKeyspace,
     pub(crate) digests: Digests,
     digest_history: Arc<crate::raft::divergence::DigestHistory>,
+    progress: Arc<crate::progress::ApplyProgress>,
     /// On a non-hosting node: the ID of the last read request, and the leader's replies to it that are not delivered yet.
     forwarded_replies: (u64, std::collections::VecDeque<non_hosting::recorded_replies::RecordedReply>),
     /// The recent cost of entries and of reads, on a node with several cores.
@@ -392,6 +395,7 @@ impl Replica {
             keyspace: SharedKeyspace::new(keyspace),
             digests: Digests::default(),
             digest_history: consensus.digests.clone(),
+            progress: consensus.apply_progress().clone(),
             forwarded_replies: Default::default(),
             apply_cost: CostEstimate::default(),
             read_cost: CostEstimate::default(),
@@ -871,7 +875,8 @@ impl Replica {
     /// Whether the next startup would be slow without a newer snapshot.
     #[must_use]
     pub fn starts_slowly(&self) -> bool {
-        self.shared.inner.borrow().growth.is_replay_slow()
+        // A replica that holds before an entry handles no request for a snapshot.
+        self.shared.inner.borrow().growth.is_replay_slow() && !self.consensus().discards().is_holding()
     }
 
     /// The latest applied timestamp from before this node started, in Unix milliseconds, or 0 if there is none.

@@ -147,6 +147,12 @@ impl SnapshotStore {
         Ok(Some(SnapshotFile { path, bytes }))
     }
 
+    /// The last index of the newest snapshot according to its name, or 0.
+    pub(crate) fn newest_index(&self) -> u64 {
+        let names = self.env.disk.list(&self.dir).unwrap_or_default();
+        names.iter().rev().find_map(|name| Self::last_entry_of(name)).map_or(0, |(index, _)| index)
+    }
+
     /// The index and term of the last entry in the snapshot with this file name.
     pub(crate) fn last_entry_of(name: &str) -> Option<(u64, u64)> {
         let (index, term) = name.strip_suffix(".snap")?.split_once('-')?;

@@ -336,7 +336,7 @@ fn an_entry_that_crashes_the_process_is_logged() {
         get(addr, "bad").filter(|value| value == "no node outlives this")
     });
     let line =
-        format!("the previous run of this node ended at entry {entry} of the log, before it had caught up");
+        format!("the previous run of this node ended at entry {entry} of the log, in request {entry}:");
     assert!(logged().contains(&line), "{}", logged());
     drop(node);
 

@@ -100,6 +100,7 @@ types:
   dbfilename: text
   dir: text
   disable-thp: yes-no
+  discard-requests: text
   disk-free-min: other
   dynamic-hz: yes-no
   election-timeout-max: other

@@ -534,6 +534,7 @@ impl Collector for NodeMetrics {
                 usage.forgotten,
             ),
             ("command_panics", "Commands stopped by an internal error (panic)", command_panics()),
+            ("stalls", "Entries and commands that have run for more than 5 seconds", STALLS.load(Relaxed)),
             ("log_fsyncs", "Fsyncs of the Raft log", figures.log.fsyncs),
             ("log_groups", "Batched writes to the Raft log (group commits)", figures.log.groups),
             ("entries_applied", "Raft log entries applied", stats.entries),
@@ -647,6 +648,9 @@ impl Collector for NodeMetrics {
 
 /// Counts the panics that were contained in a command. The panic hook increments it.
 pub static COMMAND_PANICS: AtomicU64 = AtomicU64::new(0);
+
+/// Counts the entries and commands at which the node was stuck. The thread that reports them increments it.
+pub static STALLS: AtomicU64 = AtomicU64::new(0);
 
 /// The number of contained panics since the process started.
 pub(crate) fn command_panics() -> u64 {

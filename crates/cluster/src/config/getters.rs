@@ -378,6 +378,8 @@ getters! {
     };
     /// The OTLP endpoint for traces; empty disables them.
     otlp_endpoint: Arc<str> = "otlp-endpoint" |slot| slot.text();
+    /// The requests that the operator discards.
+    discard_requests: Arc<str> = "discard-requests" |slot| slot.text();
     /// One in this many batches is traced; 0 traces only those that clients request.
     otlp_every: u32 = "otlp-every" |slot| u32::try_from(slot.number()).unwrap_or(u32::MAX);
     /// The log file; empty logs to standard error.

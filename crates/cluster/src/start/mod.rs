@@ -18,8 +18,8 @@ use quorate_log::{Durability, Log, Options as LogOptions};
 use quorate_replica::recovery::contradicted::{RefusedStart, refuse_start};
 use quorate_replica::recovery::repair::Repair;
 use quorate_replica::{
-    Admin, Consensus, EmptyNode, Identity, LogDoubts, Member, NodeId, Outcome, RaftArgs, ReplicaFeed, Role,
-    Secret, Timing, serve_empty,
+    Admin, Consensus, DiscardOrder, EmptyNode, Identity, LogDoubts, Member, NodeId, Outcome, RaftArgs,
+    ReplicaFeed, Role, Secret, Timing, serve_empty,
 };
 
 use crate::config::Config;
@@ -84,6 +84,8 @@ pub fn start(env: Env, args: StartArgs) -> LocalBoxFuture<'static, io::Result<(C
 }
 
 async fn start_node(env: Env, args: StartArgs) -> io::Result<(Cluster, ReplicaFeed)> {
+    let discard_orders =
+        DiscardOrder::parse_all(&args.config.discard_requests()).map_err(io::Error::other)?;
     data_directory::check_existing(&env, &args)?;
     if args.member.role == Role::Witness
         && (args.join.is_empty() || args.bootstrap_mode == BootstrapMode::Bootstrap)
@@ -142,6 +144,7 @@ async fn start_node(env: Env, args: StartArgs) -> io::Result<(Cluster, ReplicaFe
         timing: args.timing,
         bus,
         doubts,
+        discard_orders,
     };
     let (consensus, feed) = Consensus::start(start, cluster.handler()).await?;
     cluster.attach(consensus.clone());

@@ -42,6 +42,11 @@ impl RunHistory {
         self.nonces.truncate(RUNS_MAX);
     }
 
+    /// How many of the latest runs it has, without a gap. Earlier releases keep no history, so none of these runs was theirs.
+    pub(crate) fn length(&self) -> u64 {
+        self.nonces.len() as u64
+    }
+
     /// Whether the run has certainly happened on another copy of the directory.
     pub(crate) fn lacks(&self, (start, nonce): RunId) -> bool {
         match self.start.checked_sub(start) {

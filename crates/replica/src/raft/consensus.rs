@@ -40,8 +40,10 @@ use super::shard_hosts::HostState;
 use super::state_machine::EventSender;
 use super::witness::WitnessMetadata;
 use crate::clock::Clock;
+use crate::discard::DiscardOrder;
 use crate::disk_space::{DiskSpace, LocalDiskSpace};
 use crate::identity::Identity;
+use crate::progress::ApplyProgress;
 use crate::snapshot::SnapshotStore;
 use crate::timing::Timing;
 use crate::transport::connection_limit::ConnectionLimiter;
@@ -67,6 +69,8 @@ struct NodeShared {
     peers: Option<Peers>,
     /// When the lease promises of this node's earlier runs have ended.
     promises_end: Option<quorate_env::Instant>,
+    progress: Arc<ApplyProgress>,
+    discard_orders: Vec<DiscardOrder>,
     limiter: Arc<ConnectionLimiter>,
     disk_space: Arc<LocalDiskSpace>,
     shards: ShardServers,

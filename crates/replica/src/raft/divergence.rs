@@ -34,11 +34,22 @@ const CONTENTS_MAX: usize = 8;
 pub struct Diverged {
     shard: u32,
     index: u64,
+    /// Another member has applied the entry in a way that this replica cannot repeat.
+    is_by_discard: bool,
+}
+
+impl Diverged {
+    pub(super) fn by_discard(shard: u32, index: u64) -> Self {
+        Self { shard, index, is_by_discard: true }
+    }
 }
 
 impl std::fmt::Display for Diverged {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { shard, index } = self;
+        let Self { shard, index, is_by_discard } = self;
+        if *is_by_discard {
+            return write!(f, "other members have settled entry {index} of shard {shard} without this node");
+        }
         write!(
             f,
             "the digest of shard {shard} at entry {index} differs from that of a majority of the voters"
@@ -182,7 +193,8 @@ impl Consensus {
 
     /// Stops the node, so that its next start copies the shard from one of `sources`. Returns false if that cannot be recorded.
     pub(crate) fn stop_as_diverged(&self, index: u64, sources: &[NodeId]) -> bool {
-        let (diverged, members) = (Diverged { shard: self.shard().0, index }, self.view().members);
+        let diverged = Diverged { shard: self.shard().0, index, is_by_discard: false };
+        let members = self.view().members;
         let others =
             members.iter().filter(|(id, _)| !sources.contains(id) && **id != self.identity.node_id());
         let excluded = others.map(|(_, member)| member.bus.clone()).collect();

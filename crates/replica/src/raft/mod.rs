@@ -20,6 +20,7 @@
 //! | `regions` | the lease of the primary region, and the backlog of the standby |
 //! | `timelines` | requests to nodes on other timelines, and the log entry of a takeover |
 //! | `divergence` | compares digests with the other replicas |
+//! | `discards` | the promise and the barrier of a discarded request |
 //! | `repair_source` | serves good copies to damaged nodes |
 //! | `peer_discovery` | finds members whose addresses have changed |
 //! | `shard_bootstrap`, `shard_group`, `shard_hosts` | creating a shard, placing its leader, moving its replicas |
@@ -29,6 +30,7 @@
 
 pub(crate) mod consensus;
 mod cursors;
+pub(crate) mod discards;
 pub(crate) mod divergence;
 mod empty_copy;
 pub(crate) mod forced_membership;

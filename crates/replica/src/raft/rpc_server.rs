@@ -470,6 +470,7 @@ impl RpcServer {
                 is_restarting: self.identity.integrity().is_restarting(),
                 is_copy: self.snapshots.is_unconfirmed_copy(),
             },
+            Request::EntryState(index) => Response::EntryState(self.answer_hold(index)),
             Request::LastPurged => Response::LastPurged(last_purged(&self.raft)),
             Request::Force(r) => force(&self.raft, &self.trust, r)
                 .await
@@ -548,6 +549,7 @@ impl RpcServer {
         let report = decode(&reader.next().await?.ok_or(io::ErrorKind::UnexpectedEof)?)?;
         self.check_run(from)?;
         self.history.check_leader(&report)?;
+        self.follow_barrier(&report)?;
         Ok(Some(report))
     }
 

@@ -196,13 +196,35 @@ impl Replica {
                 return Ok(());
             }
         }
-        let _lock = if work.is_empty() { None } else { Some(self.lock_keyspace().await) };
-        let executor = self.shared.inner.borrow().options.executor.clone();
         let (mut rooms, mut entries) = (Vec::with_capacity(work.len()), VecDeque::new());
         for (more, room) in work {
             entries.extend(more);
             rooms.push(room);
         }
+        while let Some(position) = self.first_held(&entries) {
+            let mut later = entries.split_off(position);
+            let held = later.pop_front().expect("the position is that of an entry");
+            Box::pin(self.apply_entries(entries)).await?;
+            let unchanged = Box::pin(self.hold_before(held)).await?;
+            Box::pin(self.apply_entries(unchanged.into_iter().collect())).await?;
+            entries = later;
+        }
+        self.apply_entries(entries).await
+    }
+
+    /// The position of the first entry that a [discard](crate::discard) concerns.
+    fn first_held(&self, entries: &VecDeque<CommittedEntry>) -> Option<usize> {
+        let discards = self.shared.consensus.discards();
+        if !discards.may_concern_from(entries.front()?.index) {
+            return None;
+        }
+        let applies_data = !self.is_non_hosting() && !self.shared.inner.borrow().is_witness;
+        entries.iter().position(|entry| applies_data && discards.concerns(entry.index))
+    }
+
+    async fn apply_entries(&self, mut entries: VecDeque<CommittedEntry>) -> io::Result<()> {
+        let _lock = if entries.is_empty() { None } else { Some(self.lock_keyspace().await) };
+        let executor = self.shared.inner.borrow().options.executor.clone();
         if self.is_non_hosting() {
             let this = self.clone();
             let catch_up = move || {
@@ -611,6 +633,7 @@ impl Replica {
             inner.outbox.tick();
         }
         self.schedule_snapshot(inner, false);
+        self.follow_up_discards(inner);
         let mut probe = self.shared.consensus.probe.lock().expect("not poisoned");
         probe.applied = inner.keyspace.index();
         probe.digest = (inner.keyspace.index(), inner.keyspace.digest());
@@ -689,7 +712,7 @@ impl Replica {
         }
     }
 
-    fn can_write_snapshot(&self) -> bool {
+    pub(super) fn can_write_snapshot(&self) -> bool {
         self.shared.inner.borrow().snapshot_in_progress.as_ref().is_some_and(|b| b.writer.has_capacity())
     }
 }

@@ -348,6 +348,10 @@ impl Replica {
         if self.is_non_hosting() {
             return self.remote_log_after(index, term).await;
         }
+        // A restore would execute the discarded request. The archiver starts again with a base backup.
+        if index < self.shared.consensus.discards().barrier() {
+            return Ok(None);
+        }
         // Never archive an entry that a power failure could lose.
         if !self.sync_log().await {
             return Err(io::Error::other("the log cannot be made durable"));

@@ -60,6 +60,8 @@ pub(crate) struct HistoryReport {
     pub(crate) addresses: Vec<String>,
     /// Why it cannot continue, if so.
     pub(crate) stopped: Option<Cause>,
+    /// The last entry from which requests were [discarded](crate::discard), or 0.
+    pub(crate) discard_barrier: u64,
 }
 
 impl HistoryReport {

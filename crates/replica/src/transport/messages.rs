@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::history::HistoryReport;
 use super::regions::{RegionRequest, RegionResponse};
+use crate::discard::agreement::Answer;
 use crate::disk_space::DiskSpace;
 use crate::identity::credentials::{Refusal, ShardPrefix};
 use crate::timing::SharedTiming;
@@ -132,6 +133,8 @@ pub(crate) enum Request {
     },
     /// The last entry that log compaction has removed. Only for binaries that support cluster version 9.
     LastPurged,
+    /// Asks how far the node is with this entry, for a discard. Only for binaries that support cluster version 9.
+    EntryState(u64),
 }
 
 impl Request {
@@ -330,6 +333,7 @@ pub(crate) enum Response {
     History(Box<HistoryReport>),
     /// A term and an index.
     LastPurged((u64, u64)),
+    EntryState(Answer),
 }
 
 /// The leader's response to a read index request.

@@ -15,7 +15,7 @@ use std::pin::{Pin, pin};
 use std::rc::Rc;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::task::Poll;
-use std::thread::{self, JoinHandle};
+use std::thread::{self, JoinHandle, Thread};
 use std::time::Duration;
 
 use quorate_env::Random;
@@ -102,6 +102,24 @@ struct State {
     /// Whether the watchdog is waiting to be woken.
     is_parked: bool,
     is_stopped: bool,
+    /// The thread to unpark when the watchdog takes over.
+    monitor: Option<Thread>,
+}
+
+/// Shows another thread whether the watchdog has taken over.
+pub(crate) struct SlowWork(Arc<Shared>);
+
+impl SlowWork {
+    /// The number of the running work item, if it is slow.
+    pub(crate) fn current(&self) -> Option<u64> {
+        let state = self.0.state();
+        (state.has_taken_over && state.busy).then_some(state.sequence)
+    }
+
+    /// Unparks the calling thread whenever a work item turns out to be slow.
+    pub(crate) fn unpark_this_thread(&self) {
+        self.0.state().monitor = Some(thread::current());
+    }
 }
 
 impl Shared {
@@ -120,6 +138,10 @@ impl Watchdog {
             watch(&mine, &runtime);
         })?;
         Ok(Self { shared, thread: Some(thread) })
+    }
+
+    pub(crate) fn slow_work(&self) -> SlowWork {
+        SlowWork(self.shared.clone())
     }
 
     /// Executes `work` on this thread. The watchdog takes over the event loop if it is slow.
@@ -165,6 +187,7 @@ fn watch(shared: &Shared, runtime: &Runtime) {
         let same = state.sequence == number;
         if same && busy && state.busy {
             state.has_taken_over = true;
+            state.monitor.iter().for_each(Thread::unpark);
             drop(state);
             runtime.block_on(shared.hand_back.notified());
             state = shared.state();

@@ -1,6 +1,7 @@
 //! A running node: its threads, its startup and its shutdown.
 //!
 //! - `executor`: runs commands outside the event loop, so that a slow one never delays a Raft heartbeat.
+//! - `stall_monitor`: names a request that does not end, and stops the process meanwhile.
 //! - `workers`: the threads that execute expensive commands in parallel.
 //! - `graph_thread`, `graph_cache`: the thread that builds HNSW graphs, and its files.
 //! - `origin_client`: the HTTP client for read-through and write-through caching.
@@ -11,6 +12,7 @@ mod graph_cache;
 mod graph_thread;
 pub(crate) mod origin_client;
 pub(crate) mod security;
+mod stall_monitor;
 pub(crate) mod workers;
 
 use std::cell::Cell;
@@ -43,7 +45,7 @@ use crate::startup::args::NodeArgs;
 use crate::startup::bind::BoundNetwork;
 use crate::startup::lifecycle::Lifecycle;
 use crate::startup::settings;
-use executor::{NodeExecutor, Watchdog};
+use executor::{NodeExecutor, SlowWork, Watchdog};
 use graph_thread::GraphThread;
 use origin_client::HttpOriginClient;
 
@@ -77,11 +79,15 @@ pub(crate) fn run(args: NodeArgs, log_file: Option<LogFile>) -> anyhow::Result<(
     if let Some(workers) = workers {
         local.spawn_local(workers.stop_when_idle());
     }
-    let mut node = local.spawn_local(serve_node(env, args, tls, executor.clone(), cores));
+    let mut node =
+        local.spawn_local(serve_node(env, args, tls, executor.clone(), watchdog.slow_work(), cores));
     loop {
         match runtime.block_on(executor.next(local.run_until(&mut node))) {
             Ok(work) => watchdog.run_guarded(work),
-            Err(ended) => return ended.context("the node failed")?,
+            Err(ended) => {
+                crash_marker::end();
+                return ended.context("the node failed")?;
+            }
         }
     }
 }
@@ -92,6 +98,7 @@ async fn serve_node(
     args: NodeArgs,
     tls: Arc<Tls>,
     executor: Rc<dyn Executor>,
+    slow_work: SlowWork,
     cores: usize,
 ) -> anyhow::Result<()> {
     let mut signals = Signals::listen()?;
@@ -144,7 +151,9 @@ async fn serve_node(
     tokio::spawn(security::monitor(cluster.clone(), tls));
     args.lifecycle.spawn_tasks(&cluster);
     let configured = Configured::open(env.clone(), &args.data_dir, &args.config, args.sources.clone());
-    crash_marker::begin(&args.data_dir);
+    crash_marker::begin(&args.data_dir, cluster.consensus().apply_progress());
+    stall_monitor::start(cluster.clone(), slow_work, signals.flag())
+        .context("cannot start the stall monitor")?;
     let dir = args.data_dir.clone();
     let stop = stop(signals, cluster.clone(), args.config.clone(), args.lifecycle.clone());
     args.config.add_validator(|changes| match changes.iter().find(|change| change.name == "backup-to") {
@@ -190,7 +199,7 @@ async fn serve_node(
         on_ready: Box::new(move |node: &Rc<_>| {
             // Records the size of the binary's resident pages for `used_memory`.
             resident_bytes();
-            crash_marker::end(&dir);
+            schedule.cluster.consensus().apply_progress().caught_up();
             report_kept_settings(&schedule.cluster, &schedule.config, keep);
             systemd::notify(systemd::READY);
             let sources = (schedule.progress.clone(), tally);
@@ -210,7 +219,6 @@ async fn serve_node(
     };
     let served =
         serve(serve_args, Box::pin(stop)).await.inspect_err(|error| args.lifecycle.record_exit(error));
-    crash_marker::end(&args.data_dir);
     shut_down(&cluster).await?;
     graph_thread.stop().await;
     Ok(served?)

@@ -1,8 +1,8 @@
-//! Identifies the log entry that a process was applying when it crashed.
+//! Names the request that a process was applying when it crashed.
 //!
-//! Every replica applies every entry, and replays it at each start until a snapshot covers it. An entry that crashes one process therefore
-//! crashes all of them, at every start, and the operator needs its index. A panic logs the index at once. Other crashes, such as an OOM
-//! kill, log nothing. So a node writes its position to a marker file while it catches up after a start, and the next start reads that file.
+//! Every replica applies every entry, and replays it at each start until a snapshot covers it. A request that crashes one process therefore
+//! crashes all of them, at every start, and the operator needs its ID. A panic logs it at once. Other crashes, such as an OOM kill, log
+//! nothing. So a node writes its [progress](ApplyProgress) to a file, and the next start reads that file.
 #![allow(
     clippy::disallowed_types,
     clippy::disallowed_methods,
@@ -11,67 +11,80 @@
 
 use std::cell::Cell;
 use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::FileExt;
-use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError, mpsc};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::thread;
+use std::time::Duration;
 
-use quorate_replica::EntryId;
+use quorate_replica::{ApplyProgress, EntryId, RECORD_FILE, RUNBOOK, RecordFile, entry_name};
 
-use super::panics::RUNBOOK;
-
-/// The marker file in the data directory. It exists while the node catches up.
-const FILE: &str = "carrying-out";
 /// The file with the time at which the process last served a client.
 const SERVED: &str = "answered";
+/// How long a process that panics waits for its last record.
+const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 thread_local! {
     /// The entry that this thread is applying.
     static ENTRY: Cell<Option<EntryId>> = const { Cell::new(None) };
 }
 
-/// Whether entries are also written to the marker file. It is read for every entry.
-static IS_RECORDING: AtomicBool = AtomicBool::new(false);
-static MARKER: Mutex<Option<File>> = Mutex::new(None);
+/// For the panic hook.
+static PROGRESS: OnceLock<Arc<ApplyProgress>> = OnceLock::new();
 
-/// Logs the marker that the previous process left behind, if any, and starts recording entries.
-pub(crate) fn begin(dir: &Path) {
-    let path = dir.join(FILE);
-    let left = fs::read_to_string(&path).ok().and_then(|text| parse(&text));
-    if let Some(entry) = left.map(name) {
-        tracing::warn!(
-            "the previous run of this node ended at {entry}, before it had caught up. If this repeats, see {RUNBOOK}"
-        );
-    }
-    // The node also starts if the file cannot be opened.
-    let marker = File::options().write(true).create(true).truncate(false).open(&path);
-    *MARKER.lock().unwrap_or_else(PoisonError::into_inner) = marker.ok();
-    IS_RECORDING.store(true, Ordering::Relaxed);
+#[derive(Debug)]
+struct Marker {
+    path: PathBuf,
+    file: File,
 }
 
-/// Describes the entry that this thread is applying.
+impl RecordFile for Marker {
+    fn write(&mut self, record: &str) {
+        if self.file.write_all_at(record.as_bytes(), 0).is_err() {
+            // The previous record may claim that the node has applied less than it has. No record claims nothing.
+            let _ = fs::remove_file(&self.path);
+        }
+    }
+
+    fn sync(&mut self) {
+        let _ = self.file.sync_data();
+    }
+}
+
+/// Logs where the previous process has ended, and starts to record the progress of this one.
+pub(crate) fn begin(dir: &Path, progress: &Arc<ApplyProgress>) {
+    if let Some(place) = progress.end_of_previous_run() {
+        tracing::warn!("the previous run of this node ended at {place}. If this repeats, see {RUNBOOK}");
+    }
+    let _first = PROGRESS.set(progress.clone());
+
+    let path = dir.join(RECORD_FILE);
+    match File::options().write(true).create(true).truncate(false).open(&path) {
+        Ok(file) => progress.record_in(Box::new(Marker { path, file })),
+        // The node also starts without the file, but an old record must not speak for this run.
+        Err(_) => drop(fs::remove_file(&path)),
+    }
+}
+
+/// Describes the entry and the request that this thread is applying.
 pub(crate) fn current() -> Option<String> {
-    ENTRY.get().map(name)
+    let EntryId { shard, index } = ENTRY.get()?;
+    let described = without_deadlock(ApplyProgress::describe).ok().flatten();
+    Some(described.unwrap_or_else(|| entry_name(shard, index)))
 }
 
-/// Parses the marker file: an index, followed by the shard unless it is shard 0.
-fn parse(text: &str) -> Option<EntryId> {
-    let mut words = text.split_whitespace();
-    let index = words.next()?.parse().ok().filter(|index| *index > 0)?;
-    Some(EntryId { index, shard: words.next().map_or(Ok(0), str::parse).ok()? })
+/// Writes the last record of this process, which applies no entry after that.
+pub(crate) fn end() {
+    let _ = without_deadlock(ApplyProgress::record_end);
 }
 
-fn name(EntryId { shard, index }: EntryId) -> String {
-    match shard {
-        0 => format!("entry {index} of the log"),
-        _ => format!("entry {index} of the log of shard {shard}"),
-    }
-}
-
-/// Whether entries are being written to the marker file.
-fn is_recording() -> bool {
-    IS_RECORDING.load(Ordering::Relaxed)
+/// Calls `act` on another thread, because a thread that panics may hold the locks that it needs.
+fn without_deadlock<T: Send + 'static>(act: fn(&ApplyProgress) -> T) -> io::Result<T> {
+    let progress = PROGRESS.get().ok_or(io::ErrorKind::NotFound)?;
+    let (done, result) = mpsc::channel();
+    thread::Builder::new().spawn(move || done.send(act(progress)))?;
+    result.recv_timeout(ABORT_TIMEOUT).map_err(io::Error::other)
 }
 
 /// Returns the time at which the previous process last served (Unix milliseconds), and a function that records it for this one.
@@ -85,25 +98,9 @@ pub(crate) fn last_served(dir: &Path) -> (Option<u64>, impl Fn(u64) + use<>) {
     (last, move |ms| _ = times.try_send(ms))
 }
 
-/// Records the entry that this thread starts to apply, or `None` when it has finished.
+/// Notes the entry that this thread starts to apply, or `None` when it has finished.
 pub(crate) fn record(entry: Option<EntryId>) {
     ENTRY.set(entry);
-    if is_recording()
-        && let Some(EntryId { shard, index }) = entry
-        && let Some(marker) = &*MARKER.lock().unwrap_or_else(PoisonError::into_inner)
-    {
-        let shard = if shard == 0 { String::new() } else { shard.to_string() };
-        // The fixed width overwrites the previous record completely.
-        let _ = marker.write_all_at(format!("{index:020} {shard:10}\n").as_bytes(), 0);
-    }
-}
-
-/// Stops recording and removes the marker file. Called when the node has caught up or stops.
-pub(crate) fn end(dir: &Path) {
-    IS_RECORDING.store(false, Ordering::Relaxed);
-    if MARKER.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() {
-        let _ = fs::remove_file(dir.join(FILE));
-    }
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! Process-wide services.
 //!
 //! - `allocator`: mimalloc with the accounting for `used_memory`.
-//! - `crash_marker`: records which log entry was being applied at a crash.
+//! - `crash_marker`: records which request was being applied at a crash.
 //! - `large_blocks`: frees very large blocks in the background.
 //! - `limits`, `resources`: the limit on open files, and the available memory and CPUs.
 //! - `logging`, `panics`, `signals`: log output, the panic hook and signal handling.

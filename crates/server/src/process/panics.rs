@@ -4,6 +4,7 @@
 use std::sync::atomic::Ordering::Relaxed;
 
 use quorate_admin::metrics::COMMAND_PANICS;
+use quorate_replica::RUNBOOK;
 
 use super::crash_marker;
 
@@ -13,8 +14,6 @@ compile_error!("a panic in a command is caught, which needs panic = \"unwind\"")
 /// A client may repeat the command. After this many panics, only one in [`LOG_ONE_IN`] is logged.
 const LOG_ALL_UP_TO: u64 = 100;
 const LOG_ONE_IN: u64 = 1000;
-/// The runbook that the messages refer to.
-pub(crate) const RUNBOOK: &str = "docs/operations/runbooks/internal-error.md";
 /// A panic on the thread with this name only makes vector searches exact.
 pub(crate) const GRAPH_THREAD: &str = "hnsw";
 
@@ -44,6 +43,7 @@ pub(crate) fn install() {
                 "this node is aborting after a panic while applying {entry}: {panic}. If this repeats, see {RUNBOOK}"
             );
         }
+        crash_marker::end();
         std::process::abort();
     }));
 }

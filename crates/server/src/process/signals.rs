@@ -40,6 +40,11 @@ impl Signals {
         }
     }
 
+    /// The flag that a stop signal sets, for a thread without a runtime.
+    pub(crate) fn flag(&self) -> StopFlag {
+        self.asked.clone()
+    }
+
     /// Sets whether the next signal exits the process at once. The first signal turns this on.
     pub(crate) fn set_exit_on_next(&self, at_once: bool) {
         self.asked.0.store(at_once, Ordering::Relaxed);

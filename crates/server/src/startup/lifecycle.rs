@@ -42,6 +42,7 @@ const MEMBER_FILES: &[&str] = &[
     "configured",
     "answered",
     "carrying-out",
+    "applying",
     "peers",
     "lease-promise",
     "quarantine",

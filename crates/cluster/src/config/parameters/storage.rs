@@ -22,6 +22,11 @@ pub(super) const STORAGE: &[Parameter] = &[
         "Sets how much log is retained when a snapshot allows log compaction, so that a slightly lagging follower does not need a \
          full snapshot.",
     ),
+    node("discard-requests", Kind::Text, "").at_start().doc(
+        "Lists the IDs of requests that [crash or stall every node](../operations/runbooks/internal-error.md), separated by commas. \
+         They are discarded once all members that have data agree. An ID names one request of one cluster, and has no effect on any \
+         other.",
+    ),
     node("scrub-interval", seconds(0, INT_MAX), "86400").doc(
         "Sets how often the node reads its log and its snapshots back from disk, to find and [repair](../operations/repair.md) \
          damage. 0 disables periodic scrubbing.",

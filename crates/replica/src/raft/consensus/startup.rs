@@ -16,8 +16,11 @@ use tracing::Instrument;
 use super::{ClusterHandler, Consensus, NodeShared, Proposer};
 use crate::clock::Clock;
 use crate::codec::decode_vote;
+use crate::discard::DiscardOrder;
 use crate::identity::{Identity, start_records};
+use crate::progress::ApplyProgress;
 use crate::raft::Raft;
+use crate::raft::discards::Discards;
 use crate::raft::history::History;
 use crate::raft::history::summary::LogSummary;
 use crate::raft::large_writes::LargeWrites;
@@ -59,6 +62,8 @@ pub struct RaftArgs {
     /// Why the log may lack acknowledged entries. With any doubt the node starts as a recovering voter: it neither votes nor campaigns
     /// until it has caught up with a leader, or until the longest log among all voters must win (R6, R8).
     pub doubts: LogDoubts,
+    /// The requests that the operator discards, in any shard.
+    pub discard_orders: Vec<DiscardOrder>,
 }
 
 /// The arguments for starting Raft for one shard.
@@ -90,11 +95,12 @@ impl Consensus {
         handler: Arc<dyn ClusterHandler>,
     ) -> BoxFuture<'static, io::Result<(Self, ReplicaFeed)>> {
         Box::pin(async move {
-            let RaftArgs { env, dir, log, identity, secret, timing, bus, doubts } = start;
+            let RaftArgs { env, dir, log, identity, secret, timing, bus, doubts, discard_orders } = start;
             seed::install(env.random.clone());
             let shard = ShardId(0);
             let promises_end = Some(stored_promise::renew(&env, identity.dir(), &timing)?);
-            let node_shared = NodeShared { promises_end, ..NodeShared::default() };
+            let progress = Arc::new(ApplyProgress::open(&env, &identity));
+            let node_shared = NodeShared { promises_end, progress, discard_orders, ..NodeShared::default() };
             if !doubts.is_trusted() {
                 // The other shards are opened later, and start as recovering too.
                 node_shared.recovering.lock().expect("not poisoned").extend(log.shards());
@@ -176,8 +182,11 @@ impl Consensus {
         let snapshot = snapshots.newest_with_log(shard)?;
         let (events, receiver) = EventSender::new(env.memory.clone());
         let freshness = Arc::<ReadFreshness>::default();
+        let (progress, orders) = (node_shared.progress.clone(), &node_shared.discard_orders);
+        let discards = Discards::open(&env, &dir, identity.clone(), snapshots.clone(), progress, orders)?;
         let summary = LogSummary::open(log.clone(), shard, env.disk.clone(), dir, identity.cluster());
-        let history = Arc::new(History::new(summary, identity.clone(), freshness.clone(), events.tx.clone()));
+        let history =
+            Arc::new(History::new(summary, identity.clone(), discards, freshness.clone(), events.tx.clone()));
         let machine = StateMachine::new(
             events.clone(),
             snapshots.clone(),

@@ -33,6 +33,7 @@ use openraft::raft::AppendEntriesRequest;
 use quorate_inject::{Bug, is_injected};
 use tokio::sync::mpsc;
 
+use super::discards::Discards;
 use super::read_readiness::ReadFreshness;
 use super::state_machine::Event;
 use crate::codec::{decode_vote, encode};
@@ -56,6 +57,7 @@ const SHORT_RUN_AGE_MAX: Duration = Duration::from_millis(500);
 pub(crate) struct History {
     pub(super) summary: LogSummary,
     pub(super) identity: Arc<Identity>,
+    pub(super) discards: Discards,
     freshness: Arc<ReadFreshness>,
     events: mpsc::UnboundedSender<Event>,
     /// The fields that follow from the membership.
@@ -69,12 +71,14 @@ impl History {
     pub(super) fn new(
         summary: LogSummary,
         identity: Arc<Identity>,
+        discards: Discards,
         freshness: Arc<ReadFreshness>,
         events: mpsc::UnboundedSender<Event>,
     ) -> Self {
         Self {
             summary,
             identity,
+            discards,
             freshness,
             events,
             membership: Mutex::default(),
@@ -321,6 +325,7 @@ impl History {
             positions: self.summary.up_to(end),
             quorum: self.quorum(),
             receiver,
+            discard_barrier: self.discards.barrier(),
             ..HistoryReport::of(&self.identity)
         }
     }

@@ -11,6 +11,7 @@ use std::io;
 use std::rc::Rc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch::{self, BatchError, Header};
@@ -23,15 +24,13 @@ use super::{EntryId, Inner, Milestone, Options};
 use crate::client::Client;
 use crate::codec::unsupported_version::other_version;
 use crate::identity::start_records;
+use crate::progress::{ApplyProgress, RunningEntry, injected, stage};
 use crate::raft::state_machine::{CommittedEntry, CommittedPayload};
 use crate::trace::{BatchTrace, TraceParent};
 use crate::write::blocked_clients::BlockedClientTable;
 use crate::write::command_buffer;
 use crate::write::outbox::{Batch, Item, Outbox};
 use crate::write::parked::{ParkedItem, ParkedPipeline, Rerouted, payload_of};
-
-/// With the matching injected bug, an entry that contains these bytes crashes the process.
-const FATAL: &[u8] = b"no node outlives this";
 
 /// Parses the header of a batch. A damaged header yields the default, because apply handles damage identically on every replica.
 ///
@@ -72,6 +71,8 @@ pub(super) struct GatewayHost<'a> {
     reads_done: usize,
     index: u64,
     pause_ms: u64,
+    /// The stage of the last element that has requested a pause.
+    pause_stage: Option<u32>,
     writes: u64,
     reads: u64,
     pub(super) on_milestone: &'a dyn Fn(Milestone),
@@ -85,6 +86,9 @@ pub(super) struct GatewayHost<'a> {
     /// Each client's position in that list. Its later commands are parked there too.
     parked_by_client: BTreeMap<u64, usize>,
     pub(super) releases: u64,
+    progress: &'a ApplyProgress,
+    /// With an injected bug: the position of the element that ends the process.
+    fatal_element: Option<usize>,
 }
 
 impl<'a> GatewayHost<'a> {
@@ -94,6 +98,7 @@ impl<'a> GatewayHost<'a> {
         header: Header,
         index: u64,
         on_milestone: &'a dyn Fn(Milestone),
+        progress: &'a ApplyProgress,
     ) -> Self {
         Self {
             outbox,
@@ -104,6 +109,7 @@ impl<'a> GatewayHost<'a> {
             reads_done: 0,
             index,
             pause_ms: 0,
+            pause_stage: None,
             writes: 0,
             reads: 0,
             on_milestone,
@@ -113,6 +119,8 @@ impl<'a> GatewayHost<'a> {
             parked: Vec::new(),
             parked_by_client: BTreeMap::new(),
             releases: 0,
+            progress,
+            fatal_element: None,
         }
     }
 
@@ -172,6 +180,7 @@ impl<'a> GatewayHost<'a> {
                 }
                 Item::Local(_, f) => f(keyspace, self.index),
                 Item::Read(client) => {
+                    self.progress.enter(stage::READ);
                     if self.reads.is_multiple_of(WARM_READS as u64) {
                         keyspace.prefetch(
                             command_buffer::first_keys(&batch.reads[self.reads_done..]).take(WARM_READS),
@@ -232,6 +241,10 @@ impl Host for GatewayHost<'_> {
             let author = self.front().map_or(0, |(client, _)| client.id());
             self.authors.push(author);
         }
+        self.progress.enter(n as u32 + 1);
+        if quorate_inject::BY_ENVIRONMENT && self.fatal_element == Some(n) {
+            injected::crash();
+        }
     }
 
     fn blocked(&mut self, _n: usize, waiter: BlockedId, timeout_ms: u64) {
@@ -286,6 +299,7 @@ impl Host for GatewayHost<'_> {
 
     fn begin_parallel(&mut self, n: usize, count: usize) -> Option<Vec<Option<ReplyFormat>>> {
         self.begin();
+        self.progress.enter(stage::PARALLEL);
         let Some(batch) = &self.batch else { return Some(vec![None; count]) };
         // The item of the previous command is removed only before the next one.
         let formats = batch.items.iter().skip(usize::from(n > 0)).filter_map(|item| match item {
@@ -301,6 +315,7 @@ impl Host for GatewayHost<'_> {
 
     fn debug_sleep(&mut self, ms: u64) {
         self.pause_ms += ms;
+        self.pause_stage = Some(self.progress.stage());
     }
 }
 
@@ -376,16 +391,21 @@ impl Inner {
         let on_milestone = self.options.on_milestone.clone();
         let id = Some(EntryId { shard: self.shard, index: entry.index });
         on_milestone(Milestone::Begin(id));
-        let mut host =
-            GatewayHost::new(&mut self.outbox, &mut self.blocked, header, entry.index, &*on_milestone);
+        let is_serial = self.begin_progress(entry.index, header.seed, &bytes);
+        let mut host = GatewayHost::new(
+            &mut self.outbox,
+            &mut self.blocked,
+            header,
+            entry.index,
+            &*on_milestone,
+            &self.progress,
+        );
         let begun = self.options.tracer.as_ref().map(|_| Instant::now());
         host.traces = begun.map(|_| Vec::new());
         host.names_authors = self.dispatcher.before_apply(self.keyspace.exclusive());
-        if is_injected(Bug::EntryCrashesProcess) && bytes.windows(FATAL.len()).any(|words| words == FATAL) {
-            panic!("{}", String::from_utf8_lossy(FATAL));
-        }
+        host.fatal_element = injected::fatal_element(&bytes);
         let mut recordings = None;
-        let cores = self.options.executor.cores();
+        let cores = self.options.executor.cores().filter(|_| !is_serial);
         let attempt = cores.as_deref().map(|cores| self.apply_cost.begin(cores, id));
         let workers = attempt.as_ref().and_then(Attempt::workers);
         let applied = if self.hosting.is_on {
@@ -398,6 +418,11 @@ impl Inner {
         } else {
             self.keyspace.exclusive().apply_with(entry.index, entry.term, &bytes, &mut host, workers)
         };
+        // DEBUG SLEEP pauses after the entry, and counts as running until then. But replies for non-hosting nodes leave before that.
+        match host.pause_stage.filter(|_| host.pause_ms > 0 && !self.hosting.is_on) {
+            Some(stage) => self.progress.enter(stage),
+            None => self.progress.end_entry(),
+        }
         if let Some(attempt) = &attempt {
             self.apply_cost.end(attempt, applied.commands as u64);
             self.stats.parallel += attempt.parallel_commands();
@@ -444,6 +469,19 @@ impl Inner {
         Ok(AfterApply { pause, parked })
     }
 
+    /// Publishes that an entry begins. Returns whether its requests must run serially, so that a crash can be traced to one of them.
+    fn begin_progress(&mut self, index: u64, seed: u64, payload: &Bytes) -> bool {
+        self.keyspace.exclusive().observe_requests(|| self.progress.clone());
+        let users = self.keyspace.users().clone();
+        self.progress.begin_entry(RunningEntry {
+            shard: self.shard,
+            index,
+            seed,
+            payload: payload.clone(),
+            users,
+        })
+    }
+
     /// Finishes an applied entry. Returns the remainder of the pause that the entry requested.
     pub(super) fn finish_entry(&mut self, AfterApply { pause, parked }: AfterApply) -> io::Result<Duration> {
         if !self.keyspace.is_metadata_only() {
@@ -454,7 +492,12 @@ impl Inner {
             self.park_or_resubmit(parked);
         }
         self.report_metadata_changes()?;
-        Ok(clock::block_thread(pause))
+
+        let left = clock::block_thread(pause);
+        if !pause.is_zero() {
+            self.progress.end_entry();
+        }
+        Ok(left)
     }
 
     /// Parks or reroutes the commands that did not run, and resubmits the parked commands whose locks were released.

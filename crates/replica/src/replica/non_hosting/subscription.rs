@@ -221,6 +221,7 @@ impl Replica {
             header,
             at.index,
             &*inner.options.on_milestone,
+            &inner.progress,
         );
         host.names_authors = true;
         recording.replay(&mut host, batch.as_deref(), &prepared, &inner.keyspace);

@@ -1,0 +1,336 @@
+//! A shard's part in [discards](crate::discard): its promise and its barrier, and its answers to the other members.
+//!
+//! Both are in the file `.discard` beside the snapshots, which exists only after an operator has ordered a discard.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use openraft::async_runtime::watch::WatchReceiver;
+use quorate_env::Env;
+use quorate_inject::{Bug, is_injected};
+use serde::{Deserialize, Serialize};
+
+use super::consensus::Consensus;
+use super::divergence::Diverged;
+use super::rpc_server::RpcServer;
+use super::state_machine::Event;
+use crate::codec::{decode, encode};
+use crate::discard::agreement::{Answer, EntryState};
+use crate::discard::{DiscardOrder, Place, RUNBOOK, entry_name};
+use crate::durable::write_atomically;
+use crate::identity::Identity;
+use crate::progress::ApplyProgress;
+use crate::snapshot::SnapshotStore;
+use crate::snapshot::divergence_mark::DivergenceMark;
+use crate::transport::history::HistoryReport;
+use crate::transport::messages::{Request, Response};
+use crate::types::{Member, NodeId, Role};
+
+const FILE: &str = ".discard";
+const FILE_BYTES_MAX: usize = 256;
+/// Binaries that support this cluster version take part in discards, whatever the version of the cluster is.
+const SINCE_LEVEL: u16 = 9;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The promise not to apply an entry without the agreement of all members.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Promise {
+    pub(crate) index: u64,
+    /// The entry's seed. After a recovery, the index may be that of another entry.
+    pub(crate) seed: u64,
+    /// This node has begun to discard. If it has a snapshot that covers the entry, it has finished.
+    pub(crate) is_agreed: bool,
+}
+
+/// The contents of the file, before their checksum.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Stored {
+    /// See [`Identity::bus_cluster`]. A barrier belongs to one timeline.
+    bus_cluster: u64,
+    barrier: u64,
+    promise: Option<Promise>,
+}
+
+#[derive(Default)]
+struct State {
+    stored: Stored,
+    /// The entry before which the replica holds, and what it answers meanwhile.
+    hold: Option<(u64, EntryState)>,
+    /// What it waits for there.
+    warning: Option<String>,
+    /// The last entry from which this run has discarded requests, and their places.
+    completed: Option<(u64, Vec<Place>)>,
+    /// Another member waits for a snapshot that covers this index.
+    wanted_snapshot: u64,
+}
+
+/// The discards of one shard on this node.
+pub(crate) struct Discards {
+    env: Env,
+    path: PathBuf,
+    identity: Arc<Identity>,
+    snapshots: SnapshotStore,
+    progress: Arc<ApplyProgress>,
+    /// The operator's orders for this shard.
+    pub(crate) orders: Vec<DiscardOrder>,
+    /// The highest index of an order, a promise or a barrier. Later entries need no further check.
+    last_index: AtomicU64,
+    state: Mutex<State>,
+}
+
+impl Discards {
+    /// Reads the file in `dir`, the directory of `snapshots`. Blocks.
+    pub(super) fn open(
+        env: &Env,
+        dir: &Path,
+        identity: Arc<Identity>,
+        snapshots: SnapshotStore,
+        progress: Arc<ApplyProgress>,
+        orders: &[DiscardOrder],
+    ) -> io::Result<Self> {
+        let path = dir.join(FILE);
+        let mut stored = read(env, &path)?;
+        let covered = snapshots.newest_index();
+
+        // The previous run may have ended between its snapshot and the update of the file.
+        if let Some(promise) = stored.promise.take_if(|promise| promise.index <= covered)
+            && promise.is_agreed
+        {
+            stored.barrier = stored.barrier.max(promise.index);
+        }
+        if stored.bus_cluster != identity.bus_cluster() {
+            stored.barrier = 0;
+        }
+
+        let own = orders.iter().filter(|order| order.id.shard == identity.shard().0).cloned();
+        let (orders, past): (Vec<_>, Vec<_>) = own.partition(|order| order.id.index > covered);
+        for DiscardOrder { id, .. } in past {
+            tracing::info!("this node is past request {id}, which can be removed from discard-requests");
+        }
+
+        let indexes =
+            orders.iter().map(|order| order.id.index).chain(stored.promise.map(|promise| promise.index));
+        let last_index = indexes.fold(stored.barrier, u64::max).into();
+        let state = Mutex::new(State { stored, ..State::default() });
+        Ok(Self { env: env.clone(), path, identity, snapshots, progress, orders, last_index, state })
+    }
+
+    /// Whether the replica may have to hold before this entry or a later one. Cheap.
+    pub(crate) fn may_concern_from(&self, index: u64) -> bool {
+        index.max(1) <= self.last_index.load(Ordering::Relaxed)
+    }
+
+    /// Whether the replica may have to hold before this entry.
+    pub(crate) fn concerns(&self, index: u64) -> bool {
+        let Stored { barrier, promise, .. } = self.state().stored;
+        index.max(1) <= barrier
+            || promise.is_some_and(|promise| promise.index == index)
+            || self.orders.iter().any(|order| order.id.index == index)
+    }
+
+    /// The index of the last entry from which requests were discarded, or 0.
+    pub(crate) fn barrier(&self) -> u64 {
+        if is_injected(Bug::DiscardedRequestReplayed) {
+            return 0;
+        }
+        self.state().stored.barrier
+    }
+
+    pub(crate) fn promise(&self) -> Option<Promise> {
+        self.state().stored.promise
+    }
+
+    /// Makes or withdraws a promise, durably. Blocks.
+    pub(crate) fn store_promise(&self, promise: Option<Promise>) -> io::Result<()> {
+        self.store(|stored| stored.promise = promise)
+    }
+
+    /// Starts or ends a hold before an entry. A promise must be stored before the replica answers that it holds.
+    pub(crate) fn set_hold(&self, hold: Option<(u64, EntryState)>) {
+        let mut state = self.state();
+        (state.hold, state.warning) = (hold, None);
+    }
+
+    pub(crate) fn is_holding(&self) -> bool {
+        self.state().hold.is_some()
+    }
+
+    /// Reports what the replica waits for, in the log and in the status.
+    pub(crate) fn warn(&self, warning: String) {
+        let mut state = self.state();
+        if state.warning.as_ref() != Some(&warning) {
+            tracing::warn!("{warning}");
+            state.warning = Some(warning);
+        }
+    }
+
+    /// Ends the hold, once the snapshot without these requests is durable. Blocks.
+    pub(crate) fn complete(&self, index: u64, places: Vec<Place>) -> io::Result<()> {
+        self.store(|stored| (stored.barrier, stored.promise) = (stored.barrier.max(index), None))?;
+        self.state().completed = Some((index, places));
+        self.set_hold(None);
+        Ok(())
+    }
+
+    /// The index that a snapshot must cover for the sake of another member, or 0.
+    pub(crate) fn wanted_snapshot(&self) -> u64 {
+        self.state().wanted_snapshot
+    }
+
+    /// Makes the next start copy a snapshot that covers `index` from a member other than the `excluded` bus addresses, and adopts the
+    /// `barrier` of that member. Returns the reason to restart. Blocks.
+    fn replace_state(&self, index: u64, barrier: u64, excluded: Vec<String>) -> io::Result<Diverged> {
+        // In this order, a crash cannot leave a state that is wrong, but seems to be past the barrier.
+        self.snapshots.mark_diverged(&DivergenceMark { index: index.max(barrier), excluded })?;
+        self.store(|stored| (stored.barrier, stored.promise) = (stored.barrier.max(barrier), None))?;
+        Ok(Diverged::by_discard(self.identity.shard().0, index))
+    }
+
+    fn answer(&self, index: u64, has_data: bool) -> Answer {
+        let mut state = self.state();
+        let entry_state = match state.hold.clone() {
+            _ if !has_data => EntryState::NoData,
+            Some((held, answer)) if held == index => answer,
+            _ if self.snapshots.newest_index() >= index => {
+                let completed = state.completed.clone().filter(|(completed, _)| *completed == index);
+                EntryState::Saved(completed.map(|(_, places)| places).unwrap_or_default())
+            }
+            _ if self.progress.has_applied(self.identity.shard().0, index) => {
+                state.wanted_snapshot = state.wanted_snapshot.max(index);
+                EntryState::Applied
+            }
+            _ => EntryState::Pending,
+        };
+        Answer { state: entry_state, barrier: state.stored.barrier }
+    }
+
+    fn store(&self, change: impl FnOnce(&mut Stored)) -> io::Result<()> {
+        let mut state = self.state();
+        let mut stored = Stored { bus_cluster: self.identity.bus_cluster(), ..state.stored };
+        change(&mut stored);
+
+        let body = encode(&stored);
+        let bytes = [&body[..], &crc32c::crc32c(&body).to_le_bytes()].concat();
+        self.env.disk.run(write_atomically(self.path.clone(), bytes.into()))?;
+
+        state.stored = stored;
+        self.last_index.fetch_max(stored.barrier, Ordering::Relaxed);
+        Ok(())
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().expect("not poisoned")
+    }
+}
+
+fn read(env: &Env, path: &Path) -> io::Result<Stored> {
+    if env.disk.len(path)?.is_none() {
+        return Ok(Stored::default());
+    }
+    let bytes = env.disk.read(path, 0, FILE_BYTES_MAX)?;
+    match bytes.split_last_chunk() {
+        Some((body, checksum)) if crc32c::crc32c(body) == u32::from_le_bytes(*checksum) => decode(body),
+        _ => {
+            let text = format!("{} is damaged. Delete it, unless a discard is in progress", path.display());
+            Err(io::Error::new(io::ErrorKind::InvalidData, text))
+        }
+    }
+}
+
+impl RpcServer {
+    /// Answers a member that holds before an entry.
+    pub(super) fn answer_hold(&self, index: u64) -> Answer {
+        let has_data = !self.identity.is_witness() && !self.host_state.status(&self.raft).is_metadata_only;
+        self.history.discards.answer(index, has_data)
+    }
+
+    /// Adopts the barrier of a leader. Fails, and restarts the node, if its state may contain the request that the others have discarded.
+    pub(super) fn follow_barrier(&self, leader: &HistoryReport) -> io::Result<()> {
+        let (discards, barrier) = (&self.history.discards, leader.discard_barrier);
+        // A replica that holds asks the other members itself.
+        if barrier <= discards.barrier() || discards.is_holding() {
+            return Ok(());
+        }
+
+        // A replica that has not been handed the entry stops at the barrier, if it ever gets that part of the log.
+        let has_reached = self.history.committed().max(self.snapshots.newest_index()) >= barrier;
+        let has_data = !self.identity.is_witness() && !self.host_state.status(&self.raft).is_metadata_only;
+        if !(has_reached && has_data) {
+            return discards.store(|stored| stored.barrier = stored.barrier.max(barrier));
+        }
+
+        let shard = self.shard.0;
+        if discards.progress.has_applied(shard, barrier) && discards.promise().is_none() {
+            self.identity.store_loss(&format!(
+                "the other members have discarded a request of {} without this node, which had applied it. Its client may have got a \
+                 reply, and later replies may have depended on it ({RUNBOOK})",
+                entry_name(shard, barrier)
+            ));
+        }
+        let diverged = discards.replace_state(barrier, barrier, Vec::new())?;
+        let error = io::Error::other(diverged.to_string());
+        let _is_stopping = self.events.send(Event::Diverged(diverged));
+        Err(error)
+    }
+}
+
+impl Consensus {
+    /// The progress of apply on this node, in all shards.
+    #[must_use]
+    pub fn apply_progress(&self) -> &Arc<ApplyProgress> {
+        &self.history.discards.progress
+    }
+
+    /// What this replica waits for, while it holds before an entry of which the operator discards a request.
+    #[must_use]
+    pub fn discard_warning(&self) -> Option<String> {
+        self.discards().state().warning.clone()
+    }
+
+    pub(crate) fn discards(&self) -> &Discards {
+        &self.history.discards
+    }
+
+    /// Asks all other members that may have data how far they are with an entry. `members_then` were members at that entry. One that was
+    /// removed since, perhaps automatically, may have applied it too, and counts as silent.
+    pub(crate) async fn ask_about_entry(
+        &self,
+        index: u64,
+        members_then: &BTreeMap<NodeId, Member>,
+    ) -> Vec<(NodeId, Option<Answer>)> {
+        let mut members = members_then.clone();
+        members.extend(self.view().members);
+        members.retain(|id, member| *id != self.identity.node_id() && member.role != Role::Witness);
+
+        join_all(members.keys().map(async |id| (*id, self.ask_member(*id, index).await))).await
+    }
+
+    async fn ask_member(&self, id: NodeId, index: u64) -> Option<Answer> {
+        // An older binary would close the connection (R86). After the probe, the version is that of the peer's current process.
+        let limit = self.request_timeout(id, REQUEST_TIMEOUT);
+        self.call(id, Request::Probe, limit).await.ok()?;
+        if self.identity.max_level_of(id) < SINCE_LEVEL {
+            return Some(Answer { state: EntryState::OlderRelease, barrier: 0 });
+        }
+        match self.call(id, Request::EntryState(index), limit).await {
+            Ok(Response::EntryState(answer)) => Some(answer),
+            _ => None,
+        }
+    }
+
+    /// Makes the next start copy the snapshot of `source`, which has applied the entry and has this barrier. Returns the reason to restart.
+    pub(crate) fn copy_state_from(&self, source: NodeId, index: u64, barrier: u64) -> io::Result<Diverged> {
+        let others = self.view().members.into_iter().filter(|(id, _)| *id != source);
+        self.discards().replace_state(index, barrier, others.map(|(_, member)| member.bus).collect())
+    }
+
+    /// The last index of the newest snapshot that openraft knows. It purges no entry beyond that.
+    pub(crate) fn registered_snapshot(&self) -> u64 {
+        self.raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index)
+    }
+}
