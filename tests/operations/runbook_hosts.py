@@ -220,13 +220,16 @@ class Hosts:
 
     def _systemctl(self, on: int, words: list[str]) -> str:
         """Returns an error message, or an empty string."""
+        blocks = "--no-block" not in words
+        words = [word for word in words if word != "--no-block"]
         if words not in (["start", "quorate"], ["stop", "quorate"], ["restart", "quorate"]):
             return f"the shim does not support {words}"
         is_active = on in self.services and self.services[on].alive
         if words[0] != "start" and is_active:
             self.services[on].terminate()
         if words[0] == "restart" or words[0] == "start" and not is_active:
-            return "" if self.start_service(on).becomes_ready() else "the node has exited"
+            service = self.start_service(on)
+            return "" if not blocks or service.becomes_ready() else "the node has exited"
         return ""
 
     def reset(self, panics_expected: bool = False) -> None:

@@ -1,7 +1,6 @@
 """Each page of docs/operations is executed as printed, with one shard and with four. runbook.py explains how to add a page."""
 
 import os
-import re
 import shutil
 import threading
 import urllib.error
@@ -14,6 +13,7 @@ import redis
 import runbook_page
 from backups import KEY_PAIRS, run, ship
 from cluster import HTTP_OFFSET, REPOSITORY, SHARDS, binary, eventually
+from fatal_requests import ENDLESS, FATAL, STEPS_MAX, crash_loop, named_request
 from load import Load
 from mock_s3 import Bucket
 from redis.backoff import NoBackoff
@@ -171,6 +171,19 @@ def disk_full(page):
     assert_healthy(nodes)
 
 
+def discard_as_printed(page, nodes, text):
+    """Follows the runbook for the request that the first node has named, which contains `text`."""
+    page.hosts.add_shim("journalctl", f"cat {nodes[0].log_path}")
+    page.placeholders["8214:3:9f3a12bc"] = named_request(page.step("journalctl"))
+    page.step("systemctl restart")
+    for node in nodes:
+        node.wait_ready()
+        assert page.quotes("has discarded request", node.log())
+    page.step("sed -i")
+    assert text in page.step("discarded-")
+    assert_healthy(nodes)
+
+
 @scenario("operations/runbooks/internal-error.md")
 def internal_error(page):
     if Path(binary()).parent.name == "release":
@@ -189,26 +202,26 @@ def internal_error(page):
     assert_healthy(nodes)
     assert nodes[2].log().count("was stopped in entry") == 1
 
+    # With several shards, the entry is not in shard 0.
+    key = next(key for key in KEYS if shard_of(nodes[0], key) == page.shards - 1)
     hosts.environment["QUORATE_INJECT_BUG"] = "EntryCrashesProcess"
     for node in nodes:
         node.terminate()
         node.launch().wait_ready()
-    # With several shards, the entry is not in shard 0.
-    key = next(key for key in KEYS if shard_of(nodes[0], key) == page.shards - 1)
     with nodes[0].connect() as connection:
-        connection.send("SET", key, "no node outlives this")
-        eventually(lambda: sum(node.alive for node in nodes) < 2, "a majority aborts")
-    for node in nodes:
-        if node.alive:
-            node.begin_kill()
-        node.wait_exit()
-    crashed = next(node for node in nodes if "while applying entry" in node.log())
-    entry, shard = re.search(r"while applying entry (\d+) of the log(?: of shard (\d+))?", crashed.log()).groups()
-    assert page.quotes("of shard 2" if shard else "this node is aborting", crashed.log())
+        connection.send("EVAL", "redis.call('SET', KEYS[1], ARGV[1])", 1, key, FATAL)
+        crash_loop(nodes)
+    assert page.quotes("this node is aborting", nodes[0].log())
+    discard_as_printed(page, nodes, FATAL)
+    assert page.quotes("the previous run", nodes[0].log())
 
+    with nodes[0].connect() as connection:
+        connection.send("SET", key, FATAL)
+        request = crash_loop(nodes, known=[named_request(nodes[0].log())])
+    crashed = nodes[0]
     assert page.step("systemctl stop").count("last entry") == 3
     page.host = crashed.on
-    page.placeholders["8214:1"] = f"{shard}/{entry}:1" if shard else f"{entry}:1"
+    page.placeholders["8214:1"] = request.split(":")[0] + ":1"
     page.step("cp -a")
     page.step("--before")
     page.step("systemctl start")
@@ -651,6 +664,31 @@ def test_a_page_works_as_printed(name, shard_count, make_cluster):
     with hosts.resources:
         page = Runbook(PAGES / name, hosts, shard_count)
         SCENARIOS[name](page)
+        page.finish()
+
+
+@pytest.mark.extended
+@pytest.mark.slow_elections
+@pytest.mark.parametrize("shard_count", [1, 4] if SHARDS == 1 else [SHARDS])
+def test_the_runbook_for_internal_errors_ends_a_stall(shard_count, make_cluster):
+    hosts = Hosts(make_cluster([f"script-steps-max={STEPS_MAX}"]), shard_count)
+    with hosts.resources:
+        page = Runbook(PAGES / "operations/runbooks/internal-error.md", hosts, shard_count)
+        nodes = page.start_cluster()
+        fill(nodes[0])
+        key = next(key for key in KEYS if shard_of(nodes[0], key) == shard_count - 1)
+        with nodes[0].connect() as connection:
+            connection.send("EVAL", ENDLESS, 1, key)
+            eventually(lambda: all(page.quotes("this node is stuck", node.log()) for node in nodes), "every node names the request")
+        assert "quorate_stalls_total 1" in http(nodes[0], "/metrics")[1]
+        assert "is stuck at" in http(nodes[0], "/status")[1]
+
+        page.skip("dmesg", "it reads the kernel log of the real host")
+        page.skip("SAVE", "no command has panicked")
+        discard_as_printed(page, nodes, ENDLESS)
+        while page.remaining[0].heading == "The last resort":
+            page.skip("", "the request was discarded")
+        page.section("Verification")
         page.finish()
 
 

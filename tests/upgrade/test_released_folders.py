@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 from cluster import eventually, is_free
+from fatal_requests import FATAL, crash_loop
 from golden_archive import extract
+from injection import require_bug
 
 GOLDEN = Path(__file__).parent.parent / "golden"
 sys.path.insert(0, str(GOLDEN))
@@ -50,3 +52,26 @@ def test_a_released_folder_opens_with_all_that_was_in_it_and_goes_on(make_cluste
     cluster.nodes[0].terminate()
     cluster.nodes[0].restart()
     assert cluster.nodes[0].call("GET", "stock") == b"%d" % (-3 - len(cluster.nodes))
+
+
+@pytest.mark.extended
+@pytest.mark.xdist_group("released-folders")
+@pytest.mark.parametrize("archive", sorted(GOLDEN.glob("*/one-always.tar.xz")), ids=lambda path: path.parent.name)
+def test_a_request_is_discarded_at_the_cluster_version_of_each_release(make_cluster, archive):
+    cluster = make_cluster([*SETTINGS, "write-timeout=60000"])
+    extract(archive, cluster.folder)
+    cluster.ports = itertools.repeat(PORT)
+    cluster.environment = {"QUORATE_INJECT_BUG": "EntryAbortsProcess"}
+    eventually(lambda: is_free(PORT, HOSTS[0]), f"{HOSTS[0]}:{PORT} is free")
+    node = cluster.add(host=HOSTS[0])
+    node.wait_answers()
+    require_bug(node)
+    level, stock = node.status()["level"], node.call("GET", "stock")
+    assert level < 9
+
+    with node.connect() as connection:
+        connection.send("SET", "stock", FATAL)
+        request = crash_loop([node])
+    node.environment["QUORATE_DISCARD_REQUESTS"] = f"{request}+accept-loss"
+    node.restart()
+    assert (node.status()["level"], node.call("GET", "stock")) == (level, stock)
