@@ -28,7 +28,7 @@ def named_request(log: str) -> str | None:
 def reap(nodes: Sequence[Node]) -> None:
     """Accepts the exit of the nodes that have crashed."""
     for node in nodes:
-        if not node.alive:
+        if node.process and not node.alive:
             node.dies_with = node.process.returncode
 
 
@@ -46,6 +46,7 @@ def crash_loop(nodes: Sequence[Node], known: Sequence[str] = ()) -> str:
 
     request: str = eventually(named_by_all, "all nodes name the request", timeout=120)
     for node in nodes:
+        assert node.process is not None
         node.process.kill()
         node.process.wait()
     reap(nodes)

@@ -176,6 +176,7 @@ def test_a_node_that_cannot_prove_its_position_needs_the_consent_of_the_operator
 
 
 @pytest.mark.extended
+@pytest.mark.shared_log
 def test_a_request_that_the_kernel_kills_is_named_at_the_next_start(make_cluster):
     cluster = start(make_cluster, None, settings=[f"script-steps-max={STEPS_MAX}"])
     (node,) = cluster.nodes
