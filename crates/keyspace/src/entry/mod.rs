@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`batch`] | the encoding of an entry: commands, time and seed |
 //! | `apply` | executing the commands in order |
+//! | [`discard`] | describing the requests of an entry, and leaving out those that the operator discards |
 //! | `atomic` | transactions that have no effect if a command fails |
 //! | `transaction_limits` | transactions that exceed the limits of a request |
 //! | `read_only` | executing transactions and scripts that cannot write outside the log |
@@ -20,6 +21,7 @@
 //! | `txn_records` | parsing the two-phase commit commands of an entry, for recovery |
 
 pub mod batch;
+pub mod discard;
 
 pub(crate) mod apply;
 mod atomic;

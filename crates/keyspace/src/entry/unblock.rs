@@ -7,6 +7,7 @@ use quorate_inject::{Bug, is_injected};
 
 use super::apply::{Host, Replies};
 use super::batch::{Args, BatchBuilder, Element};
+use super::discard::DISCARDED;
 use super::fetch::{ServeDecision, SetAside};
 use crate::command::invoke::meter::CallContext;
 use crate::command::patterns::job_queues::has_outcome;
@@ -18,6 +19,7 @@ use crate::state::blocked_clients::{
 };
 use crate::state::changes::Effect;
 use crate::state::keyspace::Keyspace;
+use crate::state::request_observer::{RequestFate, RequestKind};
 
 /// The current element, as every replica sees it.
 pub(crate) struct ElementContext {
@@ -296,10 +298,16 @@ impl Keyspace {
         let (mut waits_on, ready) = (false, self.blocked.ready_count());
         self.begin_request();
         (self.caller, self.retried) = (client.user, Some(client.id));
+        let fate = self.begin_indirect(RequestKind::Blocked, client.user, client.db, &args);
         Replies::reply_to_blocked(replies, self.level(), host, client.id, &mut |reply| {
+            if fate == RequestFate::Discard {
+                reply.reject(None, CallContext::Client, &DISCARDED);
+                return true;
+            }
             waits_on = self.execute_or_block(client.db, &args, seed, reply).wait.is_some();
             !waits_on
         });
+        self.end_indirect();
         self.retried = None;
         if waits_on {
             // A read that finds nothing still updates its consumer in the stream, but that cannot serve any client.
