@@ -1,4 +1,4 @@
-"""Valid commands of extreme sizes neither end a node that has a memory limit, nor keep it from starting again (R215)."""
+"""Valid commands of extreme sizes neither end a node that has a memory limit, nor keep it from starting again (R217)."""
 
 import itertools
 import random

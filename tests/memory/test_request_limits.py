@@ -1,4 +1,4 @@
-"""The leader stamps its free memory into each entry, so that every node refuses the same requests (R215)."""
+"""The leader stamps its free memory into each entry, so that every node refuses the same requests (R217)."""
 
 from cluster import eventually
 from test_relayed_replies import MB

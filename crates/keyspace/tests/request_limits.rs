@@ -1,4 +1,4 @@
-//! No request uses more work or memory than its limits allow, and a transaction that would has no effect (R215, R216).
+//! No request uses more work or memory than its limits allow, and a transaction that would has no effect (R217, R218).
 
 use quorate_keyspace::batch::{BatchBuilder, Header};
 use quorate_keyspace::{Keyspace, MemoryStamp, NoHost, Workers};

@@ -1,4 +1,4 @@
-//! Keeps a transaction within the limits of its request. One that exceeds a limit has no effect (R216).
+//! Keeps a transaction within the limits of its request. One that exceeds a limit has no effect (R218).
 //!
 //! | the transaction | how it runs |
 //! |---|---|

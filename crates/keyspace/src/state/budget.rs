@@ -1,4 +1,4 @@
-//! [`Budget`]: the work and the memory that the current request and its log entry have used (R215).
+//! [`Budget`]: the work and the memory that the current request and its log entry have used (R217).
 //!
 //! A request is a command or a transaction of an entry, a job, or the retry of a blocked command. Its commands are charged before they
 //! run. The charges for stored bytes ignore what a command overwrites or deletes, so their sum is an upper bound. Once that sum is large, the

@@ -1,4 +1,4 @@
-//! The charge of every command of the table covers what the command allocates (R215).
+//! The charge of every command of the table covers what the command allocates (R217).
 
 use quorate_inject::Bug;
 

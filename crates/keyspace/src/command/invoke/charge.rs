@@ -1,4 +1,4 @@
-//! Charges every command for its work and its memory, according to the [`Cost`](crate::command::Cost) in its record (R215).
+//! Charges every command for its work and its memory, according to the [`Cost`](crate::command::Cost) in its record (R217).
 //!
 //! In a log entry the charges add up in the [budget](crate::state::budget) of the request. A read outside the log is only compared with the
 //! limits. Either way the reply carries the work, so that a script or a transaction can add it up.

@@ -1,4 +1,4 @@
-//! [`Cost`]: how a command is charged for its work and its memory (R215).
+//! [`Cost`]: how a command is charged for its work and its memory (R217).
 //!
 //! Every command pays for its arguments before it runs, and for its reply afterwards. The cost in its record says what else it needs. Apply
 //! depends on the charges, so those of a released cluster version must not change.
