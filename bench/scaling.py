@@ -39,16 +39,18 @@ class Scenario(NamedTuple):
     size: int = 300
     # Each number gets its own connection, which blocks in this command.
     blocks: str = ""
+    # Runs once, before the state is built.
+    setup: str = ""
 
 
 LIBRARY = "FUNCTION LOAD ^!lua~name=lib#\nredis.register_function('f#',function()~return~1~end)"
 FIFTY_JOBS = [f"job#:{n}" for n in range(50)]
 STATES = [
     Scenario("awaited jobs", ";".join(f"QADD q x ID {job}" for job in FIFTY_JOBS), "QADD q x", 10, "QWAIT q 0 " + " ".join(FIFTY_JOBS)),
-    Scenario("readers of a group", "XGROUP CREATE s g# $ MKSTREAM", "XADD s * f v", 50, "XREADGROUP GROUP g0 c# BLOCK 0 STREAMS s >"),
+    Scenario("readers of a group", "", "XADD s * f v", 50, "XREADGROUP GROUP g c# BLOCK 0 STREAMS s >", "XGROUP CREATE s g $ MKSTREAM"),
     Scenario("clients on a list", "", "RPUSH list x", 50, "BLPOP list 0"),
     Scenario("workers of a queue", "", "QADD q x", 50, "QPOP q 100000 BLOCK 0"),
-    Scenario("jobs of a queue", "QADD q x GROUP g#", "QADD q x;QPOP q 100000;QINFO q;QINFO q LIST dead 0", 1000),
+    Scenario("jobs of a queue", "QADD q x;QADD q x;QPOP q 10000000", "QADD q x;QPOP q 100000;QINFO q;QINFO q LIST dead 0"),
     Scenario("timers", "QADD q# x DELAY 10000000", "SELECT 1;SET k v;FLUSHDB;SELECT 0"),
     Scenario("cache leases", "GETLEASE k# 10000000", "SELECT 1;FLUSHDB;SELECT 0;SET other# v"),
     Scenario("keys with a TTL", "SET k# v EX 10000;HSET h# f v;HEXPIRE h# 10000 FIELDS 1 f", "SET other# v EX 10000;DBSIZE"),
@@ -106,10 +108,12 @@ class Node:
     def clear(self) -> None:
         self.await_blocked(0)
         self.send(requests("FLUSHALL SYNC;SCRIPT FLUSH;FUNCTION FLUSH", [0]))
+        # The freeing of one scenario's keys would count for the next.
+        wait(PORT, "lazy freeing", lambda _: info(PORT, "memory")["lazyfree_pending_objects"] == "0", PATIENCE_SECONDS)
 
     def cost_with_state(self, scenario: Scenario, size: int) -> float:
         self.clear()
-        self.send(requests(scenario.state, range(size)))
+        self.send(requests(scenario.setup, [0]) + requests(scenario.state, range(size)))
         with ExitStack() as connections:
             blocked = requests(scenario.blocks, range(size))
             for request in blocked:
