@@ -1,10 +1,13 @@
 """The operator discards a request that crashes or stalls the nodes, and makes every mistake on the way. The runbook has its own test."""
 
+import time
+
 import pytest
 from backups import run, ship, warnings
 from cluster import eventually
 from fatal_requests import ENDLESS, FATAL, FATAL_WHEN_SERVED, STEPS_MAX, crash_loop, current_run, named_request, reap
 from injection import require_bug
+from load import Load
 from resp_client import as_map, encode
 from test_health import http
 
@@ -305,3 +308,36 @@ def test_only_the_hosts_of_a_spread_shard_take_part(make_cluster):
     for node in cluster.nodes:
         node.wait_answers()
         assert eventually(lambda node=node: node.call("MGET", "before", key), f"{node} reads both shards") == [b"kept", b"old"]
+
+
+@pytest.mark.extended
+def test_a_discard_under_load_keeps_every_acknowledged_write(make_cluster):
+    cluster = start(make_cluster, CRASHES, CRASHES, CRASHES)
+    with Load(cluster.nodes, clients=9) as load:
+        eventually(lambda: load.acknowledged() > 200, "writes flow")
+        request = crash(cluster, ["SET", "bad", FATAL])
+        restart(cluster.nodes, request)
+        since = time.monotonic()
+        eventually(lambda: load.flowing(cluster.nodes, since), "writes flow again")
+        load.stop()
+
+    assert_serving(cluster, bad=None)
+    for node in cluster.nodes:
+        load.assert_kept(node)
+
+
+@pytest.mark.extended
+@pytest.mark.shared_log
+def test_a_request_that_stalls_a_parallel_run_is_named_after_a_restart(make_cluster):
+    cluster = make_cluster(["cores=2", f"script-steps-max={STEPS_MAX}"])
+    cluster.environment = {"QUORATE_RESTLESS": "yes"}
+    (node,) = cluster.start(1).nodes
+    node.call("SET", "before", "kept")
+    script = node.call("SCRIPT", "LOAD", ENDLESS)
+    with send(node, ["INCR", "a"], ["EVALSHA", script, 1, "bad"], ["INCR", "b"]):
+        wait_logged([node], "one of several parallel requests")
+
+    restart([node], None)
+    wait_logged([node], "(EVALSHA of user default)")
+    restart([node], named_request(node.log()))
+    assert_serving(cluster, a=b"1", bad=None, b=b"1")
