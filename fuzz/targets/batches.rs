@@ -36,7 +36,7 @@ fn header(gateway_seq: u64) -> Header {
         memory_short: false,
         few_replicas: false,
         in_outage: false,
- memory: quorate_keyspace::MemoryStamp::default(),
+        memory: quorate_keyspace::MemoryStamp::default(),
         synced: false,
     }
 }

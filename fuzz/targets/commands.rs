@@ -137,7 +137,7 @@ impl Replicas {
             memory_short: false,
             few_replicas: false,
             in_outage: false,
- memory: quorate_keyspace::MemoryStamp::default(),
+            memory: quorate_keyspace::MemoryStamp::default(),
             synced: false,
         });
         let index = self.gateway.index() + 1;

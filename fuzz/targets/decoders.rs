@@ -53,7 +53,7 @@ fn apply(keyspace: &mut Keyspace, args: &[&[u8]], host: &mut dyn Host) {
         memory_short: false,
         few_replicas: false,
         in_outage: false,
- memory: quorate_keyspace::MemoryStamp::default(),
+        memory: quorate_keyspace::MemoryStamp::default(),
         synced: false,
     };
     let mut batch = BatchBuilder::new();

@@ -84,7 +84,7 @@ impl Pair {
             memory_short: false,
             few_replicas: false,
             in_outage: false,
- memory: quorate_keyspace::MemoryStamp::default(),
+            memory: quorate_keyspace::MemoryStamp::default(),
             synced: false,
         };
         let mut batch = BatchBuilder::new();

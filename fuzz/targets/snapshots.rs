@@ -37,7 +37,7 @@ fn apply(keyspace: &mut Keyspace, time_ms: u64, lines: &[&str]) {
         memory_short: false,
         few_replicas: false,
         in_outage: false,
- memory: quorate_keyspace::MemoryStamp::default(),
+        memory: quorate_keyspace::MemoryStamp::default(),
         synced: false,
     };
     let index = keyspace.index() + 1;

@@ -8,6 +8,8 @@
 //! | `pipelines` | entries that repeat a line 20 and 200 times |
 //! | `loops` | a script that repeats a line until `script-steps-max` ends it |
 
+#![allow(clippy::print_stdout, reason = "the measurements are the output")]
+
 #[allow(dead_code, reason = "shared with the tests")]
 #[path = "../tests/charges/cases.rs"]
 mod cases;

@@ -670,7 +670,7 @@ mod tests {
         memory_short: true,
         few_replicas: true,
         in_outage: false,
-        memory: MemoryStamp::default(),
+        memory: MemoryStamp(37),
         synced: true,
     };
 

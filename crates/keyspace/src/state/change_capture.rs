@@ -29,7 +29,6 @@ use super::users::NODE_USER;
 /// The prefix of the replicated settings that define captures.
 pub(crate) const PREFIX: &str = "capture.";
 /// Larger values are not recorded. A subscriber that needs one reads the key.
-
 pub(crate) const VALUE_BYTES_MAX: usize = 64 << 10;
 /// Events that do not change a value.
 const NON_VALUE_EVENTS: [&str; 3] = ["expire", "persist", "new"];

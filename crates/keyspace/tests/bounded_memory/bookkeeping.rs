@@ -80,7 +80,6 @@ fn each_kind_is_counted_at_its_real_size() {
     let _alone = exclusive();
     let is_wrong = |case: &Case| {
         let (allocated, counted) = measure(case, 0);
-        println!("{}", describe(case, (allocated, counted)));
         let is_close = allocated.abs_diff(counted) < allocated / 4;
         (!is_close || allocated < 2 * MB).then(|| describe(case, (allocated, counted)))
     };

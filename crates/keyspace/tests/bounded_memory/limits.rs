@@ -146,7 +146,13 @@ fn short_commands_do_not_store_many_times_maxmemory_in_one_entry() {
             ));
             (node.keyspace.stats(0).keys - 101, node.keyspace.digest())
         });
-        assert!(serial == parallel && (35..=38).contains(&serial.0), "{text}: {serial:?}, {parallel:?}");
+        // The size of a cuckoo filter is a power of two.
+        let value_bytes: u64 = if text.starts_with("CF.") { 2 << 20 } else { 2_000_000 };
+        let fitting = 70_000_000_u64.div_ceil(value_bytes);
+        assert!(
+            serial == parallel && (fitting..=fitting + 3).contains(&(serial.0 as u64)),
+            "{text}: {serial:?}, {parallel:?}"
+        );
     }
 }
 

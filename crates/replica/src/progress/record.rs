@@ -51,12 +51,12 @@ impl Record {
         }
         let bytes = env.disk.read(&identity.dir().join(RECORD_FILE), 0, FILE_BYTES_MAX).unwrap_or_default();
         Self::decode(&bytes)
-            .map(|record| record.as_seen_by(run, identity.run_history().length()))
+            .map(|record| record.seen_by(run, identity.run_history().length()))
             .unwrap_or_default()
     }
 
     /// What the record proves to `run`. The last `known_runs` runs, including that one, were of releases that write records.
-    fn as_seen_by(self, run: &Run, known_runs: u64) -> Self {
+    fn seen_by(self, run: &Run, known_runs: u64) -> Self {
         if self.run.cluster != run.cluster {
             return Self::default();
         }
@@ -98,14 +98,14 @@ mod tests {
             Record { run: run(1, 5, "a"), applied: [(0, 9)].into(), is_exact: true, ..Record::default() };
         let last = Record { is_final: true, ..record.clone() };
         let is_exact =
-            |record: &Record, run, known_runs| record.clone().as_seen_by(&run, known_runs).is_exact;
+            |record: &Record, run, known_runs| record.clone().seen_by(&run, known_runs).is_exact;
         assert!(is_exact(&record, run(1, 6, "a"), 6) && is_exact(&record, run(1, 8, "a"), 8));
         assert!(!is_exact(&last, run(1, 7, "a"), 1), "an earlier release has run since");
         assert!(!is_exact(&record, run(1, 6, "b"), 6) && is_exact(&last, run(1, 6, "b"), 6));
         assert!(!is_exact(&last, run(1, 7, "b"), 7), "the reboot may have lost the records of run 6");
 
-        assert_eq!(last.clone().as_seen_by(&run(1, 7, "b"), 7).applied, record.applied);
-        assert!(last.as_seen_by(&run(2, 6, "a"), 6).applied.is_empty());
+        assert_eq!(last.clone().seen_by(&run(1, 7, "b"), 7).applied, record.applied);
+        assert!(last.seen_by(&run(2, 6, "a"), 6).applied.is_empty());
     }
 
     #[test]

@@ -6,7 +6,7 @@ use quorate_resp::Protocol;
 use quorate_script::{SharedState, put_oversized_reply};
 
 use crate::command::admission::{NOT_FROM_SCRIPTS, Route};
-use crate::command::cost::Inputs;
+use crate::command::cost::{Cost, Inputs};
 use crate::command::estimates::compact_search_steps;
 use crate::command::invoke::execute::reject;
 use crate::command::invoke::meter::{CallContext, Meter};
@@ -65,7 +65,9 @@ pub(super) trait Calls<'a> {
             Err(_) => reply.reject(None, CallContext::Script, &UNKNOWN_COMMAND),
         }
         let mut steps = reply.script_steps();
-        let command_steps = reply.argument_steps() + reply.scanned();
+        // A call that is refused before it runs has passed its arguments too.
+        let argument_steps = reply.argument_steps().max(Cost::REMOVAL.of_arguments(args).steps);
+        let command_steps = argument_steps + reply.scanned();
         let bytes = reply.encoded_len() - start;
         if reply.is_truncated() || bytes > bytes_max {
             out.truncate(start);

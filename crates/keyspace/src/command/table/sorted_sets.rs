@@ -233,7 +233,7 @@ pub(super) static COMMANDS: &[Command] = &[
         WEIGHTS,
         AGGREGATE,
     ]),
-    read(ZSET, "zlexcount", 4, flags!(READONLY FAST), Cost::ARGUMENTS, sorted_sets::zlexcount)
+    read(ZSET, "zlexcount", 4, flags!(READONLY FAST), Cost::REPLY, sorted_sets::zlexcount)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])
         .since("2.8.9")
         .complexity("O(log(N))")
@@ -382,12 +382,20 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(log(N)) for each member")
         .summary("Removes members from a sorted set.")
         .arguments(&[key("key", 0), arg("member", "string").multiple()]),
-    write(ZSET, "zremrangebylex", 4, flags!(WRITE), REMOVE, Cost::REMOVAL, sorted_sets::zremrangebylex)
-        .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
-        .since("2.8.9")
-        .complexity("O(log(N)) and O(log(N)) for each member removed")
-        .summary("Removes the members in a lexicographic range.")
-        .arguments(&[key("key", 0), arg("min", "string"), arg("max", "string")]),
+    write(
+        ZSET,
+        "zremrangebylex",
+        4,
+        flags!(WRITE),
+        REMOVE,
+        Cost::REPLY.stores_nothing(),
+        sorted_sets::zremrangebylex,
+    )
+    .keys(&[range(1, 0, 1, key_flags!(RW DELETE))])
+    .since("2.8.9")
+    .complexity("O(log(N)) and O(log(N)) for each member removed")
+    .summary("Removes the members in a lexicographic range.")
+    .arguments(&[key("key", 0), arg("min", "string"), arg("max", "string")]),
     write(
         ZSET,
         "zremrangebyrank",

@@ -5,8 +5,11 @@ use std::ops::Range;
 use quorate_data::{
     error::CommandError,
     number::{parse_f64, parse_i64},
+    size::Size,
     types::sorted_set::SortedSet,
 };
+
+use crate::command::estimates::{LOOKUP_STEPS, visit};
 
 /// The kind of range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,6 +77,16 @@ impl<'a> Bounds<'a> {
             }
             Self::Lex(min, max) => lex_range(set, min, max, reverse),
         }
+    }
+
+    /// The work of [`Self::ranks`] beyond a search: a lexicographic range over different scores takes a scan.
+    pub(super) fn scan_steps(&self, set: &SortedSet) -> u64 {
+        let score = |rank| set.get(rank).map(|(_, score)| score);
+        if !matches!(self, Self::Lex(..)) || score(0) == score(set.len().wrapping_sub(1)) {
+            return 0;
+        }
+        let bytes = set.member_bytes() as u64;
+        visit(Size { elements: set.len() as u64, bytes, memory: bytes }, LOOKUP_STEPS)
     }
 }
 

@@ -102,6 +102,7 @@ fn reply_range(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>, form: Form) -> Outcome 
     let selection = Selection::parse(&ctx.args[2..], form)?;
     match ctx.get_sorted_set(ctx.arg(1))? {
         Some(set) => {
+            reply.set_scanned(selection.bounds.scan_steps(set));
             reply_pairs(reply, set.range(selection.ranks(set), selection.reverse), selection.with_scores);
         }
         None => reply.array(0),
@@ -185,6 +186,7 @@ pub(crate) fn store(
 fn reply_count(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>, by: By) -> Outcome {
     let bounds = Bounds::parse(by, ctx.arg(2), ctx.arg(3))?;
     let set = ctx.get_sorted_set(ctx.arg(1))?;
+    reply.set_scanned(set.map_or(0, |set| bounds.scan_steps(set)));
     reply.count(set.map_or(0, |set| bounds.ranks(set, false).len()));
     Ok(())
 }
@@ -205,6 +207,7 @@ fn remove_range(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, event: &'static s
         reply.int(0);
         return Ok(());
     };
+    reply.set_scanned(bounds.scan_steps(set));
     let (ranks, len) = (bounds.ranks(set, false), set.len());
     reply.count(ranks.len());
     remove_ranks(ctx, event, ctx.arg(1), ranks, len)
@@ -254,7 +257,7 @@ pub(crate) fn estimate_zrangestore(inputs: &Inputs<'_>) -> Charge {
     else {
         return Charge::default();
     };
-    new_sorted_set(true, size_of_ranks(set, selection.ranks(set)), 0)
+    new_sorted_set(true, size_of_ranks(set, selection.ranks(set)), selection.bounds.scan_steps(set))
 }
 
 /// The size of the members with these ranks.
