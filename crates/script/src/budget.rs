@@ -46,6 +46,7 @@ pub struct SharedState {
     outgrown: Cell<bool>,
     /// The number of active Rust functions that call back into the script.
     nested: Cell<u64>,
+    pub(super) collector: super::collector::Collector,
     /// The RESP version of the replies that the script receives (`redis.setresp`).
     pub resp: Cell<u8>,
     /// Set during `redis.acl_check_cmd`: the command is only checked against the caller's ACL permissions, not executed.
@@ -81,6 +82,7 @@ impl SharedState {
             can_outgrow,
             outgrown: Cell::default(),
             nested: Cell::default(),
+            collector: super::collector::Collector::new(),
             resp: Cell::default(),
             is_acl_check: Cell::default(),
             loading: Cell::default(),

@@ -14,6 +14,9 @@ const RECORDED_BYTES_MAX: usize = 16 << 20;
 /// The overhead counted for each recorded reply.
 const REPLY_BYTES: usize = 32;
 
+/// Between runs, the recording keeps room for this many replies.
+const KEPT_REPLIES_MAX: usize = 4096;
+
 /// Executes a command and appends its encoded reply.
 pub(crate) type Call<'a> = dyn FnMut(&[&[u8]], &SharedState, &mut Vec<u8>) + 'a;
 
@@ -76,18 +79,25 @@ pub(super) struct Replies {
 }
 
 impl Replies {
-    /// Clears the recording for a new run.
-    pub(super) fn begin(&mut self) {
+    /// Clears the recording, and frees most of its memory.
+    pub(super) fn clear(&mut self) {
         self.bytes.clear();
         self.bytes.shrink_to(RECORDED_BYTES_MAX / 16);
         self.ends.clear();
+        self.ends.shrink_to(KEPT_REPLIES_MAX);
         self.steps.clear();
+        self.steps.shrink_to(KEPT_REPLIES_MAX);
         self.replay_index = None;
     }
 
     /// Starts a replay from the first recorded reply.
     pub(super) fn begin_replay(&mut self) {
         self.replay_index = Some(0);
+    }
+
+    /// Whether a replay has used every recorded reply.
+    pub(super) fn is_replayed(&self) -> bool {
+        self.replay_index == Some(self.ends.len())
     }
 
     /// Returns the reply to the next command: the recorded one during a replay, and otherwise the result of `call`.
@@ -137,14 +147,14 @@ mod tests {
             called += 1;
             out.extend(std::iter::repeat_n(called, called.into()));
         };
-        replies.begin();
+        replies.clear();
         let first: Vec<Vec<u8>> = (0..3).map(|_| replies.next(&[], &shared, &mut call).to_vec()).collect();
         assert_eq!(first, [vec![1], vec![2, 2], vec![3, 3, 3]]);
         replies.begin_replay();
         let second: Vec<Vec<u8>> = (0..5).map(|_| replies.next(&[], &shared, &mut call).to_vec()).collect();
         assert_eq!(second[..3], first);
         assert_eq!(second[3..], [vec![4; 4], vec![5; 5]]);
-        replies.begin();
+        replies.clear();
         assert_eq!(replies.next(&[], &shared, &mut call), [6; 6]);
         assert_eq!(called, 6);
     }

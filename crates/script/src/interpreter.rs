@@ -19,7 +19,7 @@ use super::{
 const COMPILED_MAX: usize = 300;
 
 /// The interpreter is replaced when it uses more memory than this after a garbage collection.
-const CLEAN_BYTES_MAX: usize = 24 << 20;
+const CLEAN_BYTES_MAX: usize = 16 << 20;
 
 /// The source code of a script or a function library.
 #[derive(Clone, Copy, Debug)]
@@ -175,10 +175,12 @@ impl Interpreter {
         call: &mut Call<'_>,
         finish: &mut Finish<'_>,
     ) -> Result<Option<Box<Vm>>, String> {
-        self.replies.begin();
+        // A panic may have ended the last run.
+        self.replies.clear();
         match compiled(&self.vm, &mut self.compiled, code) {
             Ok(function) => {
                 if self.vm.run(function, work, run, &mut self.replies, call, finish) {
+                    self.replies.clear();
                     return Ok(None);
                 }
             }
@@ -190,6 +192,11 @@ impl Interpreter {
         let function = compile_dedicated(&dedicated, code)?;
         let done = dedicated.run(&function, work, run, &mut self.replies, call, finish);
         assert!(done, "a run cannot outgrow a dedicated interpreter");
+        debug_assert!(
+            self.replies.is_replayed() || !self.level.charges_commands,
+            "the number of commands that a run executes does not depend on the shared interpreter"
+        );
+        self.replies.clear();
         Ok(Some(Box::new(dedicated)))
     }
 }
@@ -206,4 +213,70 @@ fn compile_dedicated(vm: &Vm, code: &Code<'_>) -> Result<Function, String> {
         CompileError::Message(message) => message,
         CompileError::NoMemory => super::errors::NO_MEMORY.to_owned(),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_data::level::{NEWEST, behaviour};
+
+    use super::*;
+
+    const ENTRIES: usize = 5000;
+
+    /// Runs a script with the smallest memory limit, and returns whether it succeeded and the number of its commands. `entries` is a command
+    /// with a reply like that of XRANGE. The shared interpreter already holds a script of `held_bytes`.
+    fn run(source: &str, steps: u64, held_bytes: usize) -> (bool, usize) {
+        fn code(text: &str) -> Code<'_> {
+            Code { sha: Sha::of(text.as_bytes()), text: text.as_bytes(), is_library: false }
+        }
+        let options = RunOptions { seed: 0, steps, memory: 64 << 20 };
+        let mut interpreter = Interpreter::new(behaviour(NEWEST));
+        interpreter.compile(&code(&format!("return '{}'", "x".repeat(held_bytes))), options.memory).unwrap();
+
+        let entry = |n| format!("*2\r\n$6\r\n{n:06}\r\n*2\r\n$1\r\na\r\n$1\r\nb\r\n");
+        let entries = format!("*{ENTRIES}\r\n") + &String::from_iter((0..ENTRIES).map(entry));
+        let (mut has_succeeded, mut commands) = (false, 0);
+        let mut call = |words: &[&[u8]], shared: &SharedState, out: &mut Vec<u8>| {
+            commands += 1;
+            if words[0] == b"entries" {
+                _ = shared.charge(80 * ENTRIES as u64);
+                out.extend(entries.bytes());
+            } else {
+                out.extend(b":1\r\n");
+            }
+        };
+        let invocation = Invocation { function: None, keys: &[], args: &[] };
+        let ran = interpreter.run(&code(source), &invocation, options, &mut call, None, &mut |result| {
+            has_succeeded = result.is_ok();
+            Ok(())
+        });
+        ran.unwrap();
+        (has_succeeded, commands)
+    }
+
+    #[test]
+    fn a_run_ends_at_a_limit_after_the_same_commands_whatever_the_interpreter_holds() {
+        let keeps_all = "local kept = {} for i = 1, 100 do
+            redis.call('entries')
+            local rows = {} for j = 1, 15000 do rows[j] = {j} end
+            kept[i] = rows
+            redis.call('set')
+        end";
+        let keeps_replies = "local kept = {} for i = 1, 100 do kept[i] = redis.call('entries') end";
+        let is_endless = |megabytes| {
+            format!(
+                "local kept = {{}} for i = 1, {megabytes} do kept[i] = string.rep('x', 2^20) .. i redis.call('entries') end
+                while true do for j = 1, 10000 do end redis.call('set') end"
+            )
+        };
+        for source in [keeps_all, keeps_replies, &is_endless(20), &is_endless(50)] {
+            let [fresh, used] = [0, 10 << 20].map(|held_bytes| run(source, 50_000_000, held_bytes));
+            assert!(fresh == used && !fresh.0, "{source}: {fresh:?}, {used:?}");
+        }
+    }
+
+    #[test]
+    fn the_garbage_of_replies_is_collected_in_a_loop_of_few_instructions() {
+        assert_eq!(run("for i = 1, 100 do redis.call('entries') end", 1_000_000_000, 0), (true, 100));
+    }
 }

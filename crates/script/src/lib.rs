@@ -16,6 +16,7 @@
 mod args;
 mod budget;
 mod calls;
+mod collector;
 mod convert;
 mod errors;
 mod function_libraries;

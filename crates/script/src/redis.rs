@@ -9,7 +9,9 @@ use smallvec::SmallVec;
 use super::{
     args::{Arg, First, Next, function},
     budget::SharedState,
-    calls, convert,
+    calls,
+    collector::collect_if_due,
+    convert,
     errors::CallError,
     log::LogLevel,
     sha::Sha,
@@ -182,6 +184,11 @@ fn execute_command(
         bytes.push(word);
     }
     shared.charge(steps)?;
+
+    // A loop of few instructions can produce much garbage between two calls of the hook.
+    if shared.level.charges_commands {
+        collect_if_due(lua, shared, limit)?;
+    }
     calls::execute(&bytes, shared, |reply| {
         shared.charge(calls::oversized_len(reply).unwrap_or(reply.len()) as u64 / 16)?;
         let value = |value| (Either::Right(value), LimitRestorer::default());
@@ -195,6 +202,9 @@ fn execute_command(
             return Ok(Ok((Either::Left(text.to_owned()), LimitRestorer::again(limit))));
         }
         let reply = limit.lifted(lua, || convert::to_lua(lua, reply, shared.resp.get() == 3))?;
+        if shared.level.charges_commands && limit.is_exceeded(lua) {
+            shared.outgrow();
+        }
         Ok(reply.map(value))
     })
 }

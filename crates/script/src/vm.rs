@@ -12,11 +12,7 @@
 //! Each Lua value that Rust holds uses one of a few thousand `mlua` reference slots, and `mlua` panics when they run out. Collections are
 //! therefore processed one element at a time, and the prelude bounds the arguments of all Rust functions.
 
-use std::{
-    cell::{Cell, RefCell},
-    collections::BTreeMap,
-    rc::Rc,
-};
+use std::{cell::RefCell, collections::BTreeMap, rc::Rc};
 
 use mlua::{
     ChunkMode, Error, Function, HookTriggers, IntoLuaMulti, Lua, LuaOptions, MultiValue, StdLib, Table,
@@ -29,6 +25,7 @@ use super::{
     args,
     budget::SharedState,
     calls::{Call, Replies, running},
+    collector::{LARGE_RUN_BYTES, collect, collect_if_due},
     errors::{CallError, NO_MEMORY, Returned, ScriptError, error_value, location, outcome},
     libraries, redis,
     sha::Sha,
@@ -36,9 +33,6 @@ use super::{
 
 /// The number of instructions between two budget checks.
 const STEP: u64 = 1_000;
-
-/// The number of steps between two garbage collections. Weak tables expose collections, so they must happen at the same step on every node.
-const COLLECT_STEPS: u64 = 2_000_000;
 
 /// Up to this many keys and arguments are passed as `&str`, which needs no reference slots.
 const TEXTS_MAX: usize = 4;
@@ -49,8 +43,11 @@ const WORDS_MAX: usize = 30;
 /// The step budget for loading a library.
 pub(super) const LOAD_STEPS_MAX: u64 = 50_000_000;
 
-/// The memory limit of the shared interpreter, in bytes. A dedicated interpreter turns on automatic garbage collection above it.
-const SHARED_BYTES_MAX: usize = 64 << 20;
+/// The memory limit of the shared interpreter, in bytes.
+///
+/// Where a run outgrows it differs between nodes. So a dedicated interpreter must repeat the run that far without any difference. It behaves
+/// differently from [`LARGE_RUN_BYTES`] on, which is also its smallest limit, and it needs a little more memory for the same run.
+const SHARED_BYTES_MAX: usize = LARGE_RUN_BYTES / 2;
 
 /// Garbage left by earlier runs is collected once it exceeds both this size and half of the live memory. That is small enough to stay in
 /// the CPU cache, and large enough to keep collections cheap.
@@ -106,7 +103,7 @@ pub(super) struct Vm {
     last: Option<(Sha, String, Function)>,
     shared: Rc<SharedState>,
     limit: MemoryLimit,
-    hook: Rc<StepHook>,
+
     /// The memory in use after the last garbage collection.
     clean_bytes: usize,
 }
@@ -121,7 +118,7 @@ pub(super) struct MemoryLimit {
 
 impl MemoryLimit {
     /// Enables the limit.
-    fn set(self, lua: &Lua) -> mlua::Result<()> {
+    pub(super) fn set(self, lua: &Lua) -> mlua::Result<()> {
         lua.set_memory_limit(self.bytes).map(drop)
     }
 
@@ -132,6 +129,11 @@ impl MemoryLimit {
             lua.set_memory_limit(0)?;
         }
         Ok(())
+    }
+
+    /// Whether Rust code has allocated beyond the limit while it was lifted. Lua would notice that only when it next allocates.
+    pub(super) fn is_exceeded(self, lua: &Lua) -> bool {
+        lua.used_memory() > self.bytes
     }
 
     /// Enables the limit for the duration of `run`.
@@ -275,7 +277,8 @@ fn table_of(lua: &Lua, strings: &[&[u8]]) -> mlua::Result<Table> {
 impl Vm {
     /// Creates the shared interpreter.
     pub(super) fn shared(level: &'static Behaviour) -> Self {
-        Self::new(true, SHARED_BYTES_MAX, level)
+        let bytes = if level.charges_commands { SHARED_BYTES_MAX } else { LARGE_RUN_BYTES };
+        Self::new(true, bytes, level)
     }
 
     /// Creates a dedicated interpreter for one run, with a limit of `memory` bytes.
@@ -310,7 +313,7 @@ impl Vm {
             guard: parts.get("guard")?,
             loaded: BTreeMap::new(),
             last: None,
-            hook: Rc::new(StepHook::new(shared.clone(), limit)),
+
             lua,
             shared,
             limit,
@@ -480,61 +483,14 @@ impl Vm {
     /// Installs the instruction hook, and restarts its count for the next run.
     fn hook(&self) -> mlua::Result<()> {
         let step = u32::try_from(STEP).expect("a small number");
-        self.hook.collect_at.set(COLLECT_STEPS);
-        let watch = self.hook.clone();
+        self.shared.collector.begin();
+        let (shared, limit) = (self.shared.clone(), self.limit);
         self.lua.set_global_hook(HookTriggers::new().every_nth_instruction(step), move |lua, _| {
-            watch.step(lua)?;
+            shared.charge(STEP)?;
+            collect_if_due(lua, &shared, limit)?;
             Ok(VmState::Continue)
         })
     }
-}
-
-/// The hook that runs every [`STEP`] instructions. It charges the budget and triggers garbage collection.
-#[derive(Debug)]
-struct StepHook {
-    shared: Rc<SharedState>,
-    limit: MemoryLimit,
-    /// The step count at which the next collection is due.
-    collect_at: Cell<u64>,
-    /// Whether automatic garbage collection is on.
-    collects: Cell<bool>,
-}
-
-impl StepHook {
-    fn new(shared: Rc<SharedState>, limit: MemoryLimit) -> Self {
-        Self { shared, limit, collect_at: Cell::new(COLLECT_STEPS), collects: Cell::new(false) }
-    }
-
-    fn step(&self, lua: &Lua) -> mlua::Result<()> {
-        self.shared.charge(STEP)?;
-        if self.shared.spent() >= self.collect_at.get() {
-            self.collect_at.set(self.shared.spent() + COLLECT_STEPS);
-            collect(lua, self.limit)?;
-            if self.shared.level.isolates_scripts && !self.limit.is_shared {
-                // The collection has traversed all live memory.
-                self.shared.charge_dedicated(lua.used_memory() as u64 / 64)?;
-            }
-            if self.collects.get() {
-                lua.gc_restart();
-            }
-        }
-        if !self.limit.is_shared && !self.collects.get() && lua.used_memory() > SHARED_BYTES_MAX {
-            self.collects.set(true);
-            lua.gc_restart();
-        }
-        Ok(())
-    }
-}
-
-/// Runs a full garbage collection, and enables `limit` afterwards.
-fn collect(lua: &Lua, limit: MemoryLimit) -> mlua::Result<()> {
-    // The interpreter may be exactly at its limit, and collecting allocates.
-    lua.set_memory_limit(0)?;
-    let collected = lua.gc_collect();
-    limit.set(lua)?;
-    // A full collection restarts the automatic collector. Its timing depends on memory usage, which differs between nodes.
-    lua.gc_stop();
-    collected
 }
 
 /// The table of Rust functions and libraries that the prelude receives.
@@ -591,6 +547,8 @@ fn load_string(
 
 #[cfg(test)]
 mod tests {
+    use std::cell::Cell;
+
     use quorate_data::level::{NEWEST, OLDEST, behaviour};
 
     use super::*;

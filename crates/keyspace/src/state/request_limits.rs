@@ -9,7 +9,7 @@ use super::memory_stamp::{ALLOWANCE_BYTES_MIN, GENERATION_SETTING, MemoryStamp};
 
 /// A smaller `maxmemory` counts as this much, so that a small cache evicts instead of refusing.
 const MAXMEMORY_BYTES_MIN: u64 = 64 << 20;
-/// The least memory of a Lua interpreter: that of the shared one.
+/// The least memory of a Lua interpreter: twice that of the shared one, as for `script-memory-max`.
 const INTERPRETER_BYTES_MIN: u64 = 64 << 20;
 /// The most memory that commands are charged for each byte of their own arguments.
 const STORED_PER_PAYLOAD_BYTE: u64 = 16;

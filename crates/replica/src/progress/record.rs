@@ -97,8 +97,7 @@ mod tests {
         let record =
             Record { run: run(1, 5, "a"), applied: [(0, 9)].into(), is_exact: true, ..Record::default() };
         let last = Record { is_final: true, ..record.clone() };
-        let is_exact =
-            |record: &Record, run, known_runs| record.clone().seen_by(&run, known_runs).is_exact;
+        let is_exact = |record: &Record, run, known_runs| record.clone().seen_by(&run, known_runs).is_exact;
         assert!(is_exact(&record, run(1, 6, "a"), 6) && is_exact(&record, run(1, 8, "a"), 8));
         assert!(!is_exact(&last, run(1, 7, "a"), 1), "an earlier release has run since");
         assert!(!is_exact(&record, run(1, 6, "b"), 6) && is_exact(&last, run(1, 6, "b"), 6));
