@@ -24,6 +24,7 @@ def test_a_request_through_a_follower_is_limited_by_the_host_of_the_leader(make_
 
     # The node replays the limit of the entry, whatever its host has now.
     follower.args += ["--set", "host-memory=8gb"]
+    follower.kill()
     follower.restart()
     cluster.assert_digests_equal()
 

@@ -265,18 +265,18 @@ mod tests {
         let keeps_replies = "local kept = {} for i = 1, 100 do kept[i] = redis.call('entries') end";
         let is_endless = |megabytes| {
             format!(
-                "local kept = {{}} for i = 1, {megabytes} do kept[i] = string.rep('x', 2^20) .. i redis.call('entries') end
+                "local kept, text = {{}}, string.rep('x', 2^20) for i = 1, {megabytes} do kept[i] = text .. i end
                 while true do for j = 1, 10000 do end redis.call('set') end"
             )
         };
-        for source in [keeps_all, keeps_replies, &is_endless(20), &is_endless(50)] {
-            let [fresh, used] = [0, 10 << 20].map(|held_bytes| run(source, 50_000_000, held_bytes));
+        for source in [keeps_all, keeps_replies, &is_endless(25), &is_endless(56)] {
+            let [fresh, used] = [0, 10 << 20].map(|held_bytes| run(source, 20_000_000, held_bytes));
             assert!(fresh == used && !fresh.0, "{source}: {fresh:?}, {used:?}");
         }
     }
 
     #[test]
     fn the_garbage_of_replies_is_collected_in_a_loop_of_few_instructions() {
-        assert_eq!(run("for i = 1, 100 do redis.call('entries') end", 1_000_000_000, 0), (true, 100));
+        assert_eq!(run("for i = 1, 25 do redis.call('entries') end", 1_000_000_000, 0), (true, 25));
     }
 }

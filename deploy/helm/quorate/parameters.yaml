@@ -115,6 +115,7 @@ types:
   history-keep: other
   history-memory-max: other
   hll-sparse-max-bytes: other
+  host-memory: other
   http-listen: text
   http-port: other
   hz: other
@@ -223,6 +224,8 @@ types:
   replica-serve-stale-data: yes-no
   replicaof: text
   replication-factor: other
+  request-memory-max: other
+  request-steps-max: other
   requirepass: secret
   role: other
   sanitize-dump-payload: yes-no
