@@ -18,6 +18,8 @@ use super::request_limits::Limits;
 const KEY_BYTES: u64 = 160;
 /// The written keys are measured again after this part of the limit has been charged, so that measuring takes amortized constant time.
 const MEASUREMENT_PARTS: u64 = 16;
+/// The keys of an entry are recorded once it has built this part of what it may.
+const UNTRACKED_BUILT_PARTS: u64 = 8;
 /// Estimating a command takes at most about this part of its work.
 const ESTIMATE_PARTS: u64 = 4;
 /// A request that needs more is not executed speculatively, because each worker thread would need that much.
@@ -116,6 +118,8 @@ struct Usage {
     steps: u64,
     /// An upper bound of the bytes that it has added.
     stored: u64,
+    /// The bytes that it has been charged beyond its arguments. A measurement does not lower them.
+    built: u64,
     /// The part of `stored` from before its keys were recorded.
     untracked: u64,
     /// `stored` after the last measurement.
@@ -189,6 +193,27 @@ impl Budget {
         self.request.steps += steps;
     }
 
+    /// The bytes that the request has been charged beyond its arguments.
+    pub(crate) fn built(&self) -> u64 {
+        self.request.built
+    }
+
+    /// Records that this much of the stored bytes of a charge are not arguments.
+    pub(crate) fn note_built(&mut self, bytes: u64) {
+        self.request.built = self.request.built.saturating_add(bytes);
+    }
+
+    /// Whether the entry has built so much that its keys must be recorded.
+    fn has_built_much(&self) -> bool {
+        self.entry.built > self.limits.built_bytes / UNTRACKED_BUILT_PARTS
+    }
+
+    /// The stored bytes from which memory is short for the rest of the entry. The room for arguments does not cover what commands build.
+    fn entry_bytes_max(&self) -> u64 {
+        let Limits { bytes, built_bytes, .. } = self.limits;
+        if self.entry.built > built_bytes { built_bytes.min(bytes / 2) } else { bytes / 2 }
+    }
+
     /// Records temporary memory that a handler has itself kept within the limit.
     pub(crate) fn note_temporary(&mut self, bytes: u64) {
         self.request.temporary = self.request.temporary.max(bytes);
@@ -218,7 +243,7 @@ impl Budget {
 
     /// Whether the entry may have stored so much that further jobs should wait for the next one.
     pub(crate) fn is_entry_large(&self) -> bool {
-        self.entry.stored + self.request.stored > self.limits.bytes / 2
+        self.entry.stored + self.request.stored > self.entry_bytes_max()
     }
 
     /// The memory limit of the request. It shrinks only after memory has become short, so no entry stores more than 1.5 times the limit.
@@ -285,8 +310,10 @@ impl Keyspace {
         let request = std::mem::take(&mut budget.request);
         budget.entry.steps += request.steps;
         budget.entry.stored += request.stored;
+        budget.entry.built = budget.entry.built.saturating_add(request.built);
 
-        if self.written.is_some() || budget.exceeded.is_some() || budget.entry.steps > budget.limits.steps {
+        let is_recorded = self.written.is_some() || budget.has_built_much();
+        if is_recorded || budget.exceeded.is_some() || budget.entry.steps > budget.limits.steps {
             self.end_large_request(request);
         } else {
             budget.unchecked_bytes = budget.unchecked_bytes.saturating_sub(request.stored);
@@ -295,10 +322,15 @@ impl Keyspace {
 
     /// Adds the keys of a finished request to those of the entry. If those exceed half of the limit, memory is short for the rest of it.
     #[cold]
-    fn end_large_request(&mut self, request: Usage) {
+    fn end_large_request(&mut self, mut request: Usage) {
         if !self.level().charges_commands {
             return;
         }
+        if self.written.is_none() && self.budget.has_built_much() {
+            self.written = Some(WrittenKeys::new());
+            request.untracked = request.stored;
+        }
+
         if let Some(mut keys) = self.written.take() {
             let mut entry = self.budget.entry;
             let mut all_keys = self.budget.entry_keys.take().unwrap_or_else(|| {
@@ -310,7 +342,7 @@ impl Keyspace {
                 all_keys.insert(place, is_new);
             }
 
-            let half = self.budget.limits.bytes / 2;
+            let half = self.budget.entry_bytes_max();
             if !self.memory_short && entry.stored > half.max(entry.measured + half / MEASUREMENT_PARTS) {
                 self.measure(&mut entry, &mut all_keys);
                 self.memory_short = entry.stored > half;
@@ -361,6 +393,7 @@ impl Keyspace {
     pub(crate) fn charge_bytes(&mut self, stored: u64, temporary: u64) {
         let charged = self.charge(Charge { steps: 0, stored, temporary }, || true);
         debug_assert!(charged.is_ok(), "a command that must run is not refused");
+        self.budget.note_built(stored);
     }
 
     #[cold]

@@ -26,13 +26,20 @@ pub(crate) struct Limits {
     pub(crate) bytes: u64,
     /// Until the entry has stored this much, the keys that it writes are not recorded.
     pub(crate) untracked_bytes: u64,
+    /// An entry that builds more than this beyond its arguments may also store only this much.
+    pub(crate) built_bytes: u64,
     /// The memory of its Lua interpreter, if the host has less than `script-memory-max`.
     pub(crate) interpreter_bytes: u64,
 }
 
 impl Limits {
-    pub(crate) const NONE: Self =
-        Self { steps: u64::MAX, bytes: u64::MAX, untracked_bytes: u64::MAX, interpreter_bytes: u64::MAX };
+    pub(crate) const NONE: Self = Self {
+        steps: u64::MAX,
+        bytes: u64::MAX,
+        untracked_bytes: u64::MAX,
+        built_bytes: u64::MAX,
+        interpreter_bytes: u64::MAX,
+    };
 
     /// Lowers the memory limit. `payload_share` is the part of `bytes` for storing the arguments of the commands.
     fn lower_to(&mut self, bytes: u64, payload_share: u64) {
@@ -84,7 +91,8 @@ impl Keyspace {
         // The entry itself may store half of the limit, so both terms are doubled.
         if settings.maxmemory > 0 {
             let payload_share = STORED_PER_PAYLOAD_BYTE * payload_bytes;
-            let half = (settings.maxmemory as u64).max(MAXMEMORY_BYTES_MIN) + payload_share;
+            limits.built_bytes = (settings.maxmemory as u64).max(MAXMEMORY_BYTES_MIN);
+            let half = limits.built_bytes + payload_share;
             limits.lower_to(half.saturating_mul(2), payload_share);
         }
 

@@ -67,6 +67,9 @@ impl Keyspace {
         let charge = estimate(&Inputs { keyspace: self, command, db, args }, reply);
         // An internal command repeats a decision that is already made. So may ONCE, and the command that it wraps is charged itself.
         self.charge(charge, || command.flags.contains(Flags::INTERNAL) || command.nested == Nested::Once)?;
+        if matches!(command.cost.kind, CostKind::Estimated(_)) {
+            self.budget.note_built(charge.stored - command.cost.of_arguments(args).stored);
+        }
         Ok(Before { estimated_steps: reply.scanned(), reply_bytes: reply.size() })
     }
 

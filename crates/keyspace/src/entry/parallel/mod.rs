@@ -113,7 +113,7 @@ impl Keyspace {
         let was_short = self.memory_short;
         for (result, planned) in results.into_iter().zip(run.elements) {
             let Some(result) = result.into_inner().ok().flatten() else { break };
-            let charge = result.charge;
+            let (charge, built) = (result.charge, result.built);
             self.begin_request();
             if !self.budget.is_unchecked(charge) || self.memory_short != was_short {
                 break;
@@ -121,6 +121,7 @@ impl Keyspace {
             self.watch_growth(&planned.element);
             self.install(result, progress, host);
             self.budget.set_charged(charge);
+            self.budget.note_built(built);
             let is_short = self.limit_growth(&mut progress.growth);
             (*reader, installed) = (planned.rest, installed + 1);
             let serves = self.blocked.has_work();

@@ -52,6 +52,8 @@ pub(super) struct Speculated {
     pub(super) lookups: (u64, u64),
     pub(super) lines: LogBuffer,
     pub(super) charge: Charge,
+    /// The part of the stored bytes that are not arguments.
+    pub(super) built: u64,
 }
 
 /// What the workers of one run share.
@@ -164,6 +166,7 @@ impl Speculation<'_, '_> {
             lookups: (scratch.usage().hits - usage.hits, scratch.usage().misses - usage.misses),
             lines: std::mem::take(&mut scratch.scripts.lines),
             charge: scratch.last_charge(),
+            built: scratch.budget.built(),
         })
     }
 }
