@@ -169,10 +169,13 @@ def test_results_evict_nothing(full):
                 assert evicted(full) == 0, query
             assert evicted(full) == 0, query
             assert connection.receive()[0] == 1000
+    # The node keeps the interpreter of the script for the next one, up to WORKSPACE_BYTES_MAX in compound.rs.
+    eventually(lambda: memory(full, "queries") < 4 << 20, "the results are released")
+    kept = memory(full, "queries")
     _, cursor = full.call("FT.AGGREGATE", "index", "*", "LOAD", "*", "WITHCURSOR", "COUNT", 1, timeout=60)
     assert (memory(full, "queries") > 10_000_000, evicted(full)) == (True, 0)
     full.call("FT.CURSOR", "DEL", "index", cursor)
-    eventually(lambda: memory(full, "queries") < 100_000, "the memory is released")
+    eventually(lambda: memory(full, "queries") < kept + 100_000, "the memory is released")
 
 
 @pytest.mark.extended
