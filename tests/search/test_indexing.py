@@ -156,26 +156,26 @@ def evicted(node):
 
 
 def test_results_evict_nothing(full):
-    everything = ("FT.SEARCH", "index", "*", "LIMIT", 0, 1000)
-    for query in [
-        everything,
-        ("FT.SEARCH", "index", "*", "SORTBY", "padding", "LIMIT", 999, 1),
-        ("FT.AGGREGATE", "index", "*", "GROUPBY", 2, "@n", "@padding", "LIMIT", 0, 1),
-        ("EVAL_RO", "return redis.call('FT.SEARCH', unpack(ARGV))", 0, *everything[1:]),
-    ]:
+    def run(*query):
         with full.connect(60) as connection:
             connection.send(*query)
             while not select.select([connection.sock], [], [], 0)[0]:
                 assert evicted(full) == 0, query
             assert evicted(full) == 0, query
             assert connection.receive()[0] == 1000
-    # The node keeps the interpreter of the script for the next one, up to WORKSPACE_BYTES_MAX in compound.rs.
-    eventually(lambda: memory(full, "queries") < 4 << 20, "the results are released")
-    kept = memory(full, "queries")
+
+    everything = ("index", "*", "LIMIT", 0, 1000)
+    run("FT.SEARCH", *everything)
+    run("FT.SEARCH", "index", "*", "SORTBY", "padding", "LIMIT", 999, 1)
+    run("FT.AGGREGATE", "index", "*", "GROUPBY", 2, "@n", "@padding", "LIMIT", 0, 1)
     _, cursor = full.call("FT.AGGREGATE", "index", "*", "LOAD", "*", "WITHCURSOR", "COUNT", 1, timeout=60)
     assert (memory(full, "queries") > 10_000_000, evicted(full)) == (True, 0)
     full.call("FT.CURSOR", "DEL", "index", cursor)
-    eventually(lambda: memory(full, "queries") < kept + 100_000, "the memory is released")
+    eventually(lambda: memory(full, "queries") < 100_000, "the memory is released")
+
+    # The node keeps the interpreter of a script for the next one, up to WORKSPACE_BYTES_MAX in compound.rs.
+    run("EVAL_RO", "return redis.call('FT.SEARCH', unpack(ARGV))", 0, *everything)
+    eventually(lambda: memory(full, "queries") < 4 << 20, "the result of the script is released")
 
 
 @pytest.mark.extended
