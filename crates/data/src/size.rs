@@ -25,6 +25,10 @@ pub const HASHED_MEMBER_BYTES: u64 = 48;
 pub const SORTED_MEMBER_BYTES: u64 = 96;
 /// The memory of one node or pending entry of a stream, beside its bytes.
 pub const STREAM_PART_BYTES: u64 = 96;
+/// The memory of a set, a hash or a sorted set whose members have a TTL, without its members. It has no compact encoding.
+pub const MEMBER_TTL_INDEX_BYTES: u64 = 1024;
+/// The memory of one member in the two indexes of TTLs, beside a long name.
+pub const MEMBER_TTL_BYTES: u64 = 72;
 /// The memory of one job, beside its encoded form. An empty stream takes about as much.
 pub const JOB_BYTES: u64 = 384;
 /// The memory of the indexes of a queue with one job.
@@ -62,6 +66,15 @@ impl Value {
     /// Like [`Self::size`], but may stop counting once the memory exceeds `memory_max`.
     #[must_use]
     pub fn size_up_to(&self, memory_max: u64) -> Size {
+        let mut size = self.size_without_ttls(memory_max);
+        if let Some(expirations) = self.expirations() {
+            size.memory += MEMBER_TTL_INDEX_BYTES + expirations.len() as u64 * MEMBER_TTL_BYTES;
+            size.memory += expirations.long_name_bytes() as u64;
+        }
+        size
+    }
+
+    fn size_without_ttls(&self, memory_max: u64) -> Size {
         match self {
             Self::String(string) => Size::new(0, string.len(), 0),
             Self::Lock(_) => Size::default(),

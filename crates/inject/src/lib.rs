@@ -229,6 +229,8 @@ bugs! {
     FailedTransactionStays,
     /// A command is not charged for the values that it reads and builds.
     EstimateIgnored,
+    /// A request is not charged for the changes that captures, regions and workspaces record.
+    RecordedChangesUncharged,
     /// A transaction that exceeds a limit keeps the effects of its earlier commands.
     TransactionHalfApplied,
     /// An entry may use the free memory that the leader saw before it applied an earlier large write.

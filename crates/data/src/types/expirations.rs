@@ -99,6 +99,11 @@ impl Expirations {
         }
     }
 
+    /// The memory of the names that are too long to be stored inline. It depends only on their lengths.
+    pub(crate) fn long_name_bytes(&self) -> usize {
+        self.0.as_ref().map_or(0, |indexes| indexes.heap_bytes)
+    }
+
     /// Approximate memory usage in bytes.
     pub(crate) fn memory_bytes(&self) -> usize {
         const MEMBER_BYTES: usize = 2 * size_of::<(u64, SmallBytes)>() * 9 / 8;

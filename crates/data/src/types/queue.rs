@@ -285,6 +285,14 @@ impl Queue {
         self.prune_finished();
     }
 
+    /// The number of groups that [`Self::set_settings`] visits for these settings.
+    #[must_use]
+    pub fn groups_affected_by(&self, new: &Settings) -> usize {
+        let old = &self.settings;
+        let is_same = (old.group_limit, old.group_rate) == (new.group_limit, new.group_rate);
+        if is_same { 0 } else { self.groups.count() }
+    }
+
     /// The numbers of due, delayed, claimed and dead-letter jobs, and of [stuck](Self::is_stuck) sagas.
     #[must_use]
     pub fn counts(&self, now: QueueTime) -> [usize; 5] {

@@ -2,6 +2,8 @@
 //!
 //! An estimate that needs the options of its command is next to the handler.
 
+use std::ops::Range;
+
 use quorate_data::glob::Glob;
 use quorate_data::number::parse_i64;
 use quorate_data::size::{HASHED_MEMBER_BYTES, SORTED_MEMBER_BYTES, Size};
@@ -13,6 +15,7 @@ use super::types::bitmaps::field::written_bits;
 use super::{Group, Props, group_of};
 use crate::state::budget::Charge;
 use crate::state::contents::COPIED_BYTES_MAX;
+use crate::state::keyspace::Keyspace;
 
 /// The work of looking up one member or key.
 pub(crate) const LOOKUP_STEPS: u64 = 4;
@@ -263,6 +266,26 @@ pub(crate) fn group_read(inputs: &Inputs<'_>) -> Charge {
 pub(crate) fn key_names(inputs: &Inputs<'_>) -> Charge {
     let keys = inputs.keyspace.databases[inputs.db].table.len() as u64;
     Charge { steps: keys * LOOKUP_STEPS, stored: 0, temporary: keys * 16 }
+}
+
+/// The work of visiting the WATCH versions of one database.
+const WATCH_VERSIONS_STEPS: u64 = 8000;
+
+/// The work of a flush apart from freeing the keys, for which their commands have paid. It wakes all blocked clients.
+pub(crate) fn flush_steps(keyspace: &Keyspace, databases: Range<usize>) -> u64 {
+    let of_database = |db: usize| if keyspace.databases[db].table.is_empty() { 0 } else { WATCH_VERSIONS_STEPS };
+    databases.map(|db| SORT_STEPS + of_database(db)).sum::<u64>() + keyspace.blocked.len() as u64 * SORT_STEPS
+}
+
+/// SWAPDB merges the WATCH versions, wakes the blocked clients, and moves the captures and the timer of each queue.
+pub(crate) fn swap(inputs: &Inputs<'_>) -> Charge {
+    /// The number of queues is not replicated state, so each key counts as one, up to this number.
+    const QUEUES_MAX: u64 = 1 << 20;
+    let keyspace = inputs.keyspace;
+    let databases = inputs.args[1..].iter().filter_map(|db| keyspace.databases.get(unsigned(db) as usize));
+    let keys: u64 = databases.map(|database| database.table.len() as u64).sum();
+    let others = (keyspace.blocked.len() + 32 * keyspace.capture_count()) as u64;
+    Charge::of_steps(4 * WATCH_VERSIONS_STEPS + (keys.min(QUEUES_MAX) + others) * SORT_STEPS)
 }
 
 /// DEBUG POPULATE

@@ -87,7 +87,9 @@ impl Keyspace {
         // Each capture may copy each write, or the value that it has changed.
         let captured = forecast.arguments.stored + (steps * VALUE_BYTES_MAX) as u64;
         let stored = forecast.arguments.stored + self.capture_count() as u64 * captured;
+        // In a region, the effects of a short command can be as large as its key.
         !forecast.is_unbounded
+            && self.regions().is_none()
             && forecast.scans <= SCANS_MAX
             && self.budget.certainly_fits(Charge { stored, ..forecast.arguments })
     }

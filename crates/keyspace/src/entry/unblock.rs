@@ -304,7 +304,11 @@ impl Keyspace {
                 reply.reject(None, CallContext::Client, &DISCARDED);
                 return true;
             }
+            let start = reply.encoded_len();
             waits_on = self.execute_or_block(client.db, &args, seed, reply).wait.is_some();
+            if matches!(client.kind, BlockedOn::Stream | BlockedOn::Fill | BlockedOn::Outcome) {
+                reply.admit_copy(start);
+            }
             !waits_on
         });
         self.end_indirect();

@@ -327,9 +327,8 @@ impl Keyspace {
             return;
         };
         let (table, me) = (&regions.live.progress.table, regions.core.me);
-        let (mut body, has_config) = (Vec::new(), regions.core.has_config_changed);
-        put_bytes(&mut body, &if has_config { self.encode_config(table) } else { Vec::new() });
-        body.extend_from_slice(&regions.core.open);
+        let (mut config, has_config) = (Vec::new(), regions.core.has_config_changed);
+        put_bytes(&mut config, &if has_config { self.encode_config(table) } else { Vec::new() });
         let (level, now_ms) = (self.meta.level, self.meta.time_ms);
         let header = Header {
             region: me,
@@ -341,7 +340,10 @@ impl Keyspace {
             ..Header::default()
         };
         self.with_regions(|regions, around| {
-            (regions.core.open, regions.core.has_config_changed) = (Vec::new(), false);
+            let mut body = std::mem::take(&mut regions.core.open);
+            body.reserve_exact(config.len());
+            body.splice(..0, config);
+            regions.core.has_config_changed = false;
             if has_config {
                 regions.core.config_stamp = (header.table, now_ms);
             }

@@ -7,6 +7,7 @@
 //! |---|---|
 //! | `access` | in which region a command may run |
 //! | `record`, `translate`, `modules` | deriving the effects of a command |
+//! | `charges` | the memory and the work of those effects |
 //! | `exchange` | closing changesets, applying those of other regions, detaching and rebuilding |
 //! | `install` | giving keys their merged values |
 //! | `notes` | messages, ONCE results and captures |
@@ -18,6 +19,7 @@
 //! | `status`, `conflicts` | what operators see |
 
 mod access;
+pub(crate) mod charges;
 mod config;
 mod conflicts;
 mod copy;

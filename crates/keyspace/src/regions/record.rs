@@ -3,6 +3,7 @@
 use quorate_data::error::CommandError;
 use smallvec::SmallVec;
 
+use super::charges::Recorded;
 use super::translate::Cause;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::routing::keys_of;
@@ -18,6 +19,8 @@ use crate::state::regions::table::{Placement, Scope};
 /// A changeset closes early at this size, which bounds the pause in the regions that apply it.
 const OPEN_BYTES_MAX: usize = 8 << 10;
 const OPEN_BYTES_MAX_BELOW_8: usize = 256 << 10;
+/// The buffer that encodes effects keeps this much memory.
+const SCRATCH_BYTES_MAX: usize = 64 << 10;
 
 /// Whether a replay could take the effect of a command for a plain addition.
 fn has_additive_effect(command: &Command, args: &[&[u8]]) -> bool {
@@ -29,7 +32,7 @@ fn has_additive_effect(command: &Command, args: &[&[u8]]) -> bool {
 }
 
 impl WriteCtx<'_> {
-    /// Calls the handler of a command, and records its effects.
+    /// Calls the handler of a command, records its effects, and charges them.
     pub(crate) fn call_in_region(
         &mut self,
         command: &'static Command,
@@ -53,7 +56,7 @@ impl WriteCtx<'_> {
         element.has_result |= cause.is_conditional || command.keys.iter().any(returns_value);
         regions.recorder.ignores_old_values = cause.translation.follows_from_arguments();
         cause.evaluates_conditions = self.keyspace.level().evaluates_conditions;
-        let result = call(self);
+        let result = self.check_room_for_values(command, cause.translation).and_then(|()| call(self));
         if result.is_ok() {
             self.keyspace.touch_unchanged(&cause);
             if command.effects.change == Change::ConfigureStream {
@@ -61,7 +64,8 @@ impl WriteCtx<'_> {
                     .send_note(|_| Note::Command(db, cause.args.iter().map(|arg| arg.to_vec()).collect()));
             }
         }
-        self.keyspace.record_effects(&mut cause);
+        let recorded = self.keyspace.record_effects(&mut cause);
+        self.charge_effects(recorded);
         result
     }
 }
@@ -237,9 +241,9 @@ impl Keyspace {
         }
     }
 
-    fn record_effects(&mut self, cause: &mut Cause<'_>) {
-        let compacts = self.level().measures_contents;
-        let Some(regions) = self.observers.regions.as_deref_mut() else { return };
+    fn record_effects(&mut self, cause: &mut Cause<'_>) -> Recorded {
+        let (compacts, mut recorded) = (self.level().measures_contents, Recorded::default());
+        let Some(regions) = self.observers.regions.as_deref_mut() else { return recorded };
         let (recorder, rules, time_ms) = (&mut regions.recorder, &self.settings.rules, self.meta.time_ms);
         recorder.ignores_old_values = false;
         recorder
@@ -252,7 +256,7 @@ impl Keyspace {
         });
         let record_of = |key: &Touched| self.databases[key.db].table.get(key.hash, key.key.as_bytes());
         let moved = cause.moved_members(recorder.touched.iter().map(|key| (key, record_of(key))), rules);
-        for key in recorder.touched.drain(..) {
+        for mut key in recorder.touched.drain(..) {
             let mut effects = SmallVec::new();
             let is_shared = regions.placement.is_shared(key.key.as_bytes());
             cause.translate(
@@ -269,12 +273,23 @@ impl Keyspace {
             }
             recorder.transaction.0 += effects.len();
             recorder.transaction.1 |= matches!(cause.translation, Region::Json(_));
+            
+            let is_staged =
+                self.observers.undo.is_some() && !recorder.staged_keys.insert((key.db, key.key.as_bytes().into()));
+            if is_staged {
+                key.value = None;
+            }
+            recorded.add_key(key.key.as_bytes(), &effects, || !is_staged && !regions.live.keys.contains(key.id()));
             recorder.staged.push((key, effects));
         }
+        recorder.scratch.clear();
+        recorder.scratch.shrink_to(SCRATCH_BYTES_MAX);
         if self.observers.undo.is_some() {
-            return;
+            return recorded;
         }
+
         recorder.installed.clear();
+        recorder.staged_keys.clear();
         recorder.notes.drain(..).for_each(|note| note.put(&mut regions.core.open));
         let mut staged = std::mem::take(&mut recorder.staged);
         for (mut key, effects) in staged.drain(..) {
@@ -282,11 +297,12 @@ impl Keyspace {
                 key.value.take().zip(key.expiry_ms).map(|(value, expiry_ms)| Stored { value, expiry_ms });
             let origin = regions.origin.clone();
             let effects = effects.into_iter().map(|bytes| Effect { origin: origin.clone(), time_ms, bytes });
-            regions.add_own(key.id(), rules, || old, effects, compacts);
+            recorded.freed += regions.add_own(key.id(), rules, || old, effects, compacts).total();
         }
         // The lists of a FLUSHALL would keep their memory.
         staged.shrink_to(1024);
         regions.recorder.touched.shrink_to(1024);
         regions.recorder.staged = staged;
+        recorded
     }
 }

@@ -10,7 +10,7 @@ use super::slot_map::SlotMap;
 
 /// The error of a transaction whose steps exceed their limit.
 pub const WRITES_TOO_LARGE: CommandError = CommandError::fixed(
-    "OOM the transaction was not applied: its writes across shards exceed maxmemory or 1 GiB. Split it, or give its keys one hash tag",
+    "OOM the transaction was not applied: its writes across shards exceed maxmemory or 1 GiB, or a quarter of request-memory-max. Split it, or give its keys one hash tag",
 );
 
 /// What a command that depends on all keys of all shards needs before it can run.

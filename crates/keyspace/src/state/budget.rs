@@ -9,6 +9,7 @@
 use std::collections::BTreeMap;
 
 use quorate_data::error::CommandError;
+use quorate_inject::{Bug, is_injected};
 
 use super::keyspace::Keyspace;
 use super::memory_stamp::MemoryStamp;
@@ -120,7 +121,7 @@ struct Usage {
     stored: u64,
     /// The bytes that it has been charged beyond its arguments. A measurement does not lower them.
     built: u64,
-    /// The part of `stored` from before its keys were recorded.
+    /// The part of `stored` that no measurement finds: from before its keys were recorded, or [outside the keys](Keyspace::charge_retained).
     untracked: u64,
     /// `stored` after the last measurement.
     measured: u64,
@@ -239,6 +240,28 @@ impl Budget {
     pub(crate) fn certainly_fits(&self, charge: Charge) -> bool {
         self.request.steps + charge.steps <= self.unchecked_steps
             && self.request.stored + charge.stored <= self.bytes_max()
+    }
+
+    /// Whether further memory outside the keys fits into the host, beside what the request has stored.
+    pub(crate) fn host_has_room(&self, bytes: u64) -> bool {
+        let host_bytes = self.limits.host_bytes;
+        // `stored` is only an upper bound, so it never takes all the room.
+        self.enforcement != Enforcement::Enforced || bytes <= host_bytes - self.request.stored.min(host_bytes / 2)
+    }
+
+    /// Whether work that cannot be refused has taken the request far beyond a limit. Optional parts of it are then left out.
+    pub(crate) fn is_overdrawn(&self) -> bool {
+        let Limits { steps, bytes, .. } = self.limits;
+        self.request.steps > steps || self.request.stored > bytes.saturating_add(bytes / 2)
+    }
+
+    /// Takes back a part of what [`Keyspace::charge_retained`] has charged.
+    pub(crate) fn refund_retained(&mut self, bytes: u64) {
+        let request = &mut self.request;
+        let bytes = bytes.min(request.untracked).min(request.stored);
+        request.untracked -= bytes;
+        request.stored -= bytes;
+        request.measured = request.measured.min(request.stored);
     }
 
     /// Whether the entry may have stored so much that further jobs should wait for the next one.
@@ -394,6 +417,16 @@ impl Keyspace {
         let charged = self.charge(Charge { steps: 0, stored, temporary }, || true);
         debug_assert!(charged.is_ok(), "a command that must run is not refused");
         self.budget.note_built(stored);
+    }
+
+    /// Charges memory outside the keys, such as the changes that a region records. Deleting the keys does not free it.
+    ///
+    /// Only what every replica retains may be charged. A holder that is local to a node must limit itself.
+    pub(crate) fn charge_retained(&mut self, bytes: u64) {
+        if self.level().charges_commands && !is_injected(Bug::RecordedChangesUncharged) {
+            self.charge_bytes(bytes, 0);
+            self.budget.request.untracked += bytes;
+        }
     }
 
     #[cold]

@@ -25,11 +25,17 @@ use smallvec::{SmallVec, smallvec};
 use super::events::NotifyFlags;
 use super::keyspace::{Expiry, Keyspace, Meta};
 use super::users::NODE_USER;
+use crate::command::estimates::{BYTES_PER_STEP, SORT_STEPS};
+use crate::regions::charges::EFFECT_COPIES;
 
 /// The prefix of the replicated settings that define captures.
 pub(crate) const PREFIX: &str = "capture.";
 /// Larger values are not recorded. A subscriber that needs one reads the key.
 pub(crate) const VALUE_BYTES_MAX: usize = 64 << 10;
+/// The memory of a pending change, or of its record, without the key and the value.
+const CHANGE_BYTES: u64 = 48;
+/// The work of comparing a key with one capture.
+const MATCH_STEPS: u64 = 8;
 /// Events that do not change a value.
 const NON_VALUE_EVENTS: [&str; 3] = ["expire", "persist", "new"];
 /// Events after which the key, or every key of the database, does not exist.
@@ -46,6 +52,30 @@ pub(crate) const ORIGIN_BACKLOG_FULL: CommandError =
 type DbKey = (usize, Box<[u8]>);
 
 type Words<'a> = SmallVec<[Cow<'a, [u8]>; 8]>;
+
+/// The name of the field with a captured value, and that value.
+type NamedValue = (&'static str, Vec<u8>);
+
+/// What reading the values for the records of some changes remembers.
+struct Values<'a> {
+    /// The last key that was read. A script may have changed it many times, and each of its records has the same value.
+    last: Option<((usize, &'a [u8]), Option<NamedValue>)>,
+    /// The work that has not been charged yet.
+    steps: u64,
+    /// Once the request has taken this many steps, no further value is read.
+    steps_end: u64,
+}
+
+/// The work of dumping a value, or of finding that it is too large.
+fn dump_steps(value: &Value) -> u64 {
+    const ELEMENTS_MAX: u64 = VALUE_BYTES_MAX as u64 / 2;
+    if matches!(value, Value::String(_)) || !value.info().is_captured {
+        return 0;
+    }
+    let size = value.size_up_to(VALUE_BYTES_MAX as u64);
+    let elements = if size.elements > ELEMENTS_MAX { 0 } else { size.elements };
+    (elements + 1) * SORT_STEPS / 2 + size.bytes.min(VALUE_BYTES_MAX as u64) / 4
+}
 
 /// One capture: which changes are recorded, and where.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,6 +170,8 @@ impl Capture {
 pub(crate) struct CaptureBuffer {
     pub(crate) captures: Arc<[Capture]>,
     pending: Vec<PendingChange>,
+    /// The memory that `pending` and its records have not been charged yet.
+    uncharged_bytes: u64,
     /// The stream or the owner of a capture may have been deleted.
     may_be_gone: bool,
     /// Keys of an origin whose string was deleted or overwritten.
@@ -163,8 +195,9 @@ impl CaptureBuffer {
                 self.replaced.insert((db, key.into()));
             }
         } else if !class.intersects(NotifyFlags::NEW | NotifyFlags::STREAM)
-            && self.captures.iter().any(|capture| capture.matches(db, key))
+            && let matches @ 1.. = self.captures.iter().filter(|capture| capture.matches(db, key)).count()
         {
+            self.uncharged_bytes += (1 + matches as u64) * (CHANGE_BYTES + key.len() as u64);
             let is_new = !self.is_fill
                 && !class.intersects(NotifyFlags::EXPIRED | NotifyFlags::EVICTED)
                 && !NON_VALUE_EVENTS.contains(&event);
@@ -206,6 +239,7 @@ impl CaptureBuffer {
     pub(crate) fn database(&mut self, event: &'static str, db: usize) {
         if !self.captures.is_empty() {
             self.may_be_gone = true;
+            self.uncharged_bytes += (1 + self.captures.len() as u64) * CHANGE_BYTES;
             self.pending.push(PendingChange {
                 event,
                 db,
@@ -316,6 +350,13 @@ impl Keyspace {
         })
     }
 
+    /// Charges the changes of a command that wait to be recorded, and returns the work of noting them. A script records them at its end.
+    pub(crate) fn charge_pending_changes(&mut self) -> u64 {
+        let bytes = std::mem::take(&mut self.events.cdc.uncharged_bytes);
+        self.charge_retained(bytes);
+        self.capture_count() as u64 * MATCH_STEPS + bytes / 8
+    }
+
     /// Records the changes since the last call.
     #[inline]
     pub(crate) fn flush_captures(&mut self) {
@@ -334,10 +375,16 @@ impl Keyspace {
     fn write_captures(&mut self) {
         let cdc = &mut self.events.cdc;
         let (pending, captures) = (std::mem::take(&mut cdc.pending), cdc.captures.clone());
+        let steps_end = match self.level().charges_commands {
+            true => self.budget.charged().steps.saturating_add(self.settings.script_steps_max),
+            false => u64::MAX,
+        };
+        let mut values = Values { last: None, steps: 0, steps_end };
+
         self.begin_command();
         for capture in &*captures {
             if self.owns(&capture.key) {
-                self.flush_capture(capture, &pending);
+                self.flush_capture(capture, &pending, &mut values);
             }
             // Each shard ends the captures of a user when it deletes that user itself.
             if self.access_set.is_none() && self.has_lost_owner(capture) {
@@ -349,6 +396,7 @@ impl Keyspace {
         // Writes to the target keys are not captured themselves.
         let cdc = &mut self.events.cdc;
         cdc.pending.clear();
+        cdc.uncharged_bytes = 0;
         cdc.strings_removed.clear();
         cdc.replaced.clear();
         cdc.may_be_gone = false;
@@ -403,7 +451,7 @@ impl Keyspace {
         }
     }
 
-    fn flush_capture(&mut self, capture: &Capture, pending: &[PendingChange]) {
+    fn flush_capture<'a>(&mut self, capture: &Capture, pending: &'a [PendingChange], values: &mut Values<'a>) {
         let (db, key, is_workspace) = (capture.db, &*capture.key, self.access_set.is_some());
         // The stream may arrive later than the setting, and its home ends the capture.
         if self.level().follows_merge_rules && !self.is_home_of(key) {
@@ -422,11 +470,16 @@ impl Keyspace {
                 self.adopt_stream(capture);
             }
         }
-        for change in pending
-            .iter()
-            .filter(|change| change.key.as_ref().is_none_or(|key| capture.matches(change.db, key)))
-        {
-            let Some(words) = self.change_record(capture.into, change) else { continue };
+        let superseded = self.superseded_changes(capture, pending);
+        
+        for (at, change) in pending.iter().enumerate() {
+            let is_other = change.key.as_ref().is_some_and(|key| !capture.matches(change.db, key));
+            if is_other || superseded.contains(&at) {
+                continue;
+            }
+            let record = self.change_record(capture.into, change, values);
+            self.budget.add_steps(std::mem::take(&mut values.steps));
+            let Some(words) = record else { continue };
             let words: SmallVec<[&[u8]; 8]> = words.iter().map(|word| &**word).collect();
             match &change.key {
                 Some(of_key) if is_workspace => self.put_captured_change(capture, of_key, &words),
@@ -436,8 +489,27 @@ impl Keyspace {
         }
     }
 
+    /// The positions of the changes whose job a later change would replace by the same one. Each job would copy the whole string.
+    fn superseded_changes(&self, capture: &Capture, pending: &[PendingChange]) -> BTreeSet<usize> {
+        if capture.into != CaptureTarget::Queue || pending.len() == 1 || !self.level().charges_commands {
+            return BTreeSet::new();
+        }
+        let mut later = BTreeSet::new();
+        let mut is_superseded = |change: &'_ PendingChange| {
+            let Some(key) = change.key.clone().filter(|_| change.is_for_origin) else { return false };
+            let record = self.live(change.db, self.settings.rules.hash(&key), &key);
+            record.is_some_and(|record| matches!(record.value, Value::String(_))) && !later.insert((change.db, key))
+        };
+        (0..pending.len()).rev().filter(|at| is_superseded(&pending[*at])).collect()
+    }
+
     /// The record of a change: fields and values for a stream, or the name and payload of a job.
-    fn change_record<'a>(&self, into: CaptureTarget, change: &'a PendingChange) -> Option<Words<'a>> {
+    fn change_record<'a>(
+        &self,
+        into: CaptureTarget,
+        change: &'a PendingChange,
+        known: &mut Values<'a>,
+    ) -> Option<Words<'a>> {
         let (key, is_level_7) = (change.key.as_deref(), self.level().bounds_captures);
         let CaptureTarget::Stream { values } = into else {
             let name = key.filter(|_| change.is_for_origin)?;
@@ -446,7 +518,10 @@ impl Keyspace {
                     || self.events.cdc.strings_removed.contains(&(change.db, name.into()))
             };
             let text = match self.live(change.db, self.hash(name), name).map(|record| &record.value) {
-                Some(Value::String(text)) => [b"+", text.bytes(&mut [0; I64_TEXT_BYTES_MAX])].concat(),
+                Some(Value::String(text)) => {
+                    known.steps += text.len() as u64 / BYTES_PER_STEP;
+                    [b"+", text.bytes(&mut [0; I64_TEXT_BYTES_MAX])].concat()
+                }
                 // An origin stores strings. It loses a key only when the key loses a string.
                 _ if is_level_7 => held_string().then(|| b"-".to_vec())?,
                 None => b"-".to_vec(),
@@ -456,7 +531,7 @@ impl Keyspace {
         };
         // The same command or script may have given a removed key a new value since.
         let has_value = values && !(is_level_7 && REMOVALS.contains(&change.event));
-        let value = key.filter(|_| has_value).and_then(|key| self.captured_value(change.db, key));
+        let value = key.filter(|_| has_value).and_then(|key| self.value_for_record(change.db, key, known));
         let pairs = [
             ("event", Cow::from(change.event.as_bytes())),
             ("db", change.db.to_string().into_bytes().into()),
@@ -468,8 +543,24 @@ impl Keyspace {
         Some(pairs.flat_map(|(name, value)| [name.as_bytes().into(), value]).collect())
     }
 
+    /// [`Self::captured_value`], unless the request has no memory or steps left for it. The changes of a script can no longer be refused.
+    fn value_for_record<'a>(&self, db: usize, key: &'a [u8], known: &mut Values<'a>) -> Option<NamedValue> {
+        let is_spent = self.budget.is_overdrawn() || self.budget.charged().steps > known.steps_end;
+        if is_spent && !is_injected(Bug::RecordedChangesUncharged) {
+            return None;
+        }
+        if known.last.as_ref().is_none_or(|(place, _)| *place != (db, key)) {
+            let value = self.live(db, self.hash(key), key).map(|record| &record.value);
+            known.steps += value.map_or(0, dump_steps);
+            known.last = Some(((db, key), self.captured_value(db, key)));
+        }
+        let value = known.last.as_ref().and_then(|(_, value)| value.clone())?;
+        known.steps += value.1.len() as u64 / BYTES_PER_STEP;
+        Some(value)
+    }
+
     /// The value of a key, unless it is too large: a string as it is, other types as a DUMP payload.
-    fn captured_value(&self, db: usize, key: &[u8]) -> Option<(&'static str, Vec<u8>)> {
+    fn captured_value(&self, db: usize, key: &[u8]) -> Option<NamedValue> {
         let value = &self.live(db, self.hash(key), key)?.value;
         let value = match value {
             Value::String(text) if text.len() > VALUE_BYTES_MAX => return None,
@@ -519,6 +610,9 @@ impl Keyspace {
         let word_bytes: usize = words.iter().map(|word| word.len()).sum();
         let record_bytes = if capture.into == CaptureTarget::Queue { JOB_BYTES } else { 0 };
         self.charge_bytes(word_bytes as u64 + record_bytes, 0);
+        if self.regions().is_some() {
+            self.charge_retained(EFFECT_COPIES * word_bytes as u64);
+        }
         if capture.into == CaptureTarget::Queue && self.live(db, hash, key).is_none() {
             let mut queue = Box::<Queue>::default();
             // The origin must get the write, however long it is down.

@@ -28,6 +28,8 @@ pub(crate) struct Limits {
     pub(crate) untracked_bytes: u64,
     /// An entry that builds more than this beyond its arguments may also store only this much.
     pub(crate) built_bytes: u64,
+    /// What `bytes` would be without `maxmemory`.
+    pub(crate) host_bytes: u64,
     /// The memory of its Lua interpreter, if the host has less than `script-memory-max`.
     pub(crate) interpreter_bytes: u64,
 }
@@ -38,6 +40,7 @@ impl Limits {
         bytes: u64::MAX,
         untracked_bytes: u64::MAX,
         built_bytes: u64::MAX,
+        host_bytes: u64::MAX,
         interpreter_bytes: u64::MAX,
     };
 
@@ -85,6 +88,7 @@ impl Keyspace {
         let mut limits = Limits { steps: settings.request_steps_max, ..Limits::NONE };
         if settings.request_memory_max > 0 {
             limits.lower_to(settings.request_memory_max, 0);
+            limits.host_bytes = settings.request_memory_max;
             return limits;
         }
 
@@ -102,6 +106,7 @@ impl Keyspace {
                 allowance = allowance.min(part + 2 * payload_bytes);
             }
             limits.lower_to(allowance, 0);
+            limits.host_bytes = allowance;
             limits.interpreter_bytes = (allowance / 2).max(INTERPRETER_BYTES_MIN);
         }
         limits

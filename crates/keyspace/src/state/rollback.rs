@@ -4,7 +4,7 @@
 //! command on a whole database is rejected before it runs, except in a job that has all keys available
 //! ([`Keyspace::begin_undo_of_all_keys`]).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -25,6 +25,9 @@ use super::search_indexes::Catalog;
 use super::string_undo::{EditedStrings, StringUndo};
 use super::table::Record;
 use super::users::Acl;
+
+/// The memory of the undo records for a key that is created or deleted, without its name.
+const EXISTENCE_CHANGE_BYTES: u64 = 96;
 
 /// The state before one change.
 #[derive(Debug)]
@@ -51,8 +54,8 @@ enum UndoRecord {
         hash: u64,
         version: u64,
     },
-    /// Two databases were swapped: the number and the WATCH versions of each.
-    Swap(Box<[(usize, WatchVersions, u64); 2]>),
+    /// Two databases were swapped: the number of each, and at its first swap its WATCH versions and its `swapped_version`.
+    Swap(Box<[(usize, Option<(WatchVersions, u64)>); 2]>),
     Library {
         name: String,
         library: Option<Library>,
@@ -73,6 +76,9 @@ pub(crate) struct UndoLog {
     version: u64,
     /// The records of a workspace have the versions of their shards, which cannot be compared with `version`.
     is_in_workspace: bool,
+    /// In a workspace, the keys whose first state is saved.
+    saved_keys: BTreeSet<(usize, Box<[u8]>)>,
+    swapped_databases: BTreeSet<usize>,
     last_token: u64,
     effects: u64,
     users: Arc<Acl>,
@@ -88,12 +94,20 @@ pub(crate) struct UndoLog {
 }
 
 impl UndoLog {
+    pub(super) fn has_swapped(&self) -> bool {
+        !self.swapped_databases.is_empty()
+    }
+
     /// Called before a record is changed or deleted.
     pub(super) fn save_old(&mut self, db: usize, hash: u64, record: &Record, kind: ChangeKind) {
         let ranges = self.next_edit.take().or_else(|| (kind == ChangeKind::Expiry).then(Vec::new));
         let saved_bytes = self.strings.take(db, record);
-        // A higher version means that this element has already changed the record.
-        if record.version() <= self.version || self.is_in_workspace || saved_bytes.is_some() {
+        let is_first_change = match self.is_in_workspace {
+            true => self.saved_keys.insert((db, record.key.as_bytes().into())),
+            // A higher version means that this element has already changed the record.
+            false => record.version() <= self.version,
+        };
+        if is_first_change || saved_bytes.is_some() {
             let edit =
                 ranges.and_then(|ranges| self.strings.save(db, record, &ranges, saved_bytes.unwrap_or(0)));
             self.changes.push(match edit {
@@ -141,6 +155,8 @@ impl Keyspace {
             next_edit: None,
             version: self.meta.version,
             is_in_workspace: self.access_set.is_some(),
+            saved_keys: BTreeSet::new(),
+            swapped_databases: BTreeSet::new(),
             last_token: self.meta.last_token,
             effects: self.effects,
             users: Arc::clone(&self.meta.users),
@@ -289,9 +305,10 @@ impl Keyspace {
                 if let Some(history) = &mut self.observers.history {
                     history.undo_swap(a, b);
                 }
-                for (db, watch_versions, version) in *both {
-                    (self.databases[db].watch_versions, self.databases[db].swapped_version) =
-                        (watch_versions, version);
+                for (db, first) in *both {
+                    if let Some(first) = first {
+                        (self.databases[db].watch_versions, self.databases[db].swapped_version) = first;
+                    }
                 }
             }
             UndoRecord::Library { name, library: Some(library) } => {
@@ -315,6 +332,10 @@ impl Keyspace {
             let last = self.databases[db].watch_versions.last(hash);
             undo.changes.push(UndoRecord::WatchVersion { db, hash, version: last });
             undo.changes.extend(created_key.map(|key| UndoRecord::Missing { db, hash, key: Key::new(key) }));
+            // A speculative execution has no undo log. It is never used once the written keys are recorded.
+            if self.written.is_some() {
+                self.charge_retained(EXISTENCE_CHANGE_BYTES + created_key.map_or(0, |key| key.len() as u64));
+            }
         }
         if let (Some(journal), Some(key)) = (&mut self.observers.journal, created_key) {
             journal.key_created(db, key);
@@ -362,9 +383,13 @@ impl Keyspace {
         if let Some(undo) = &mut self.observers.undo {
             let before = [a, b].map(|db| {
                 let database = &mut self.databases[db];
-                database.watch_versions.share();
-                (db, database.watch_versions.clone(), database.swapped_version)
+                let first = undo.swapped_databases.insert(db).then(|| {
+                    database.watch_versions.share();
+                    (database.watch_versions.clone(), database.swapped_version)
+                });
+                (db, first)
             });
+            undo.saved_keys.clear();
             undo.changes.push(UndoRecord::Swap(Box::new(before)));
             undo.strings.swapped(a, b);
         }

@@ -64,7 +64,7 @@ pub(crate) fn run(args: NodeArgs, log_file: Option<LogFile>) -> anyhow::Result<(
         given => given,
     };
     env.memory.set_limit(match args.config.queue_memory_limit() {
-        0 => resources::default_queue_memory(),
+        0 => resources::default_queue_memory(args.config.host_memory()),
         given => given,
     });
     let runtime = Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build()?);

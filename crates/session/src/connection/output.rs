@@ -99,9 +99,13 @@ impl Output {
         is_admitted
     }
 
-    /// Whether the budget allows `waiting` bytes of output that end with a push.
-    pub(super) fn accept_push(&self, waiting: usize) -> bool {
-        waiting <= REFUSABLE_BYTES || waiting < self.charged.get() + STEP_BYTES || self.try_charge(waiting)
+    /// Whether the budget allows `waiting` bytes of output that end with a push of `push_bytes`.
+    pub(super) fn accept_push(&self, waiting: usize, push_bytes: usize) -> bool {
+        // The budget admits any amount for a lone client, so that one large message passes. That must not cover a growing backlog.
+        let is_backlog_small = waiting - push_bytes <= self.budget.limit();
+        waiting <= REFUSABLE_BYTES
+            || waiting < self.charged.get() + STEP_BYTES
+            || is_backlog_small && self.try_charge(waiting)
     }
 
     /// Charges the current reply and returns its length, or discards it if the budget does not allow it.

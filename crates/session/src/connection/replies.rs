@@ -115,7 +115,7 @@ impl Connection {
                 if self.output.reply_start.get().is_none() && !self.output.has_buffered_reply.get() =>
             {
                 out.extend_from_slice(message);
-                self.check_push_memory(&mut out);
+                self.check_push_memory(&mut out, message.len());
                 self.check_output(&mut out);
             }
             _ => self.defer_push(message),
@@ -127,6 +127,7 @@ impl Connection {
     fn defer_push(&self, message: &[u8]) {
         let mut deferred = self.output.deferred.borrow_mut();
         deferred.extend_from_slice(message);
+        self.check_push_memory(&mut deferred, message.len());
         if deferred.len() > OUTPUT_BYTES_MAX
             || self.exceeds_hard_limit(self.output.writing.get() + deferred.len())
         {
@@ -137,9 +138,9 @@ impl Connection {
     }
 
     /// Closes the connection if its unread pushes exceed the memory budget. Unlike a read, a push cannot be refused.
-    fn check_push_memory(&self, out: &mut Vec<u8>) {
+    fn check_push_memory(&self, out: &mut Vec<u8>, push_bytes: usize) {
         let waiting = self.output.writing.get() + out.len();
-        if !self.output.accept_push(waiting) {
+        if !self.output.accept_push(waiting, push_bytes) {
             tracing::info!(
                 client = self.id,
                 waiting,

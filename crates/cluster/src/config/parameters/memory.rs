@@ -14,7 +14,7 @@ pub(super) const MEMORY: &[Parameter] = &[
         "Sets the maximum memory for all queues of a node together: incoming commands, unread replies, unapplied writes and \
          messages from other nodes. At the limit, large commands are not read until memory is free, and are eventually rejected with \
          `CLUSTERDOWN OVERLOADED` and not applied; small commands continue. A command of up to 25 % of the limit never makes a node exceed it, \
-         and a larger one is served alone. 0 means 25 % of the host's memory or cgroup limit, raised to 1 GB if that is at most half \
+         and a larger one is served alone. 0 means 25 % of `host-memory` at the start, raised to 1 GB if that is at most half \
          of it. Other values are raised to at least 16 MB.",
     ),
     cluster("maxmemory", bytes(0, i64::MAX), "0").doc(

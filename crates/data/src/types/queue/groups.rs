@@ -61,10 +61,19 @@ impl Groups {
     }
 
     pub(super) fn set_limits(&mut self, settings: &Settings) {
-        self.limit = settings.group_limit as usize;
-        self.rate = settings.group_rate.map_or(usize::MAX, |rate| rate.count() as usize);
+        let limit = settings.group_limit as usize;
+        let rate = settings.group_rate.map_or(usize::MAX, |rate| rate.count() as usize);
+        if (limit, rate) == (self.limit, self.rate) {
+            return;
+        }
+        (self.limit, self.rate) = (limit, rate);
         let names: Vec<_> = self.list.iter().map(|group| group.name.clone()).collect();
         names.iter().for_each(|name| self.change(name, |_| {}));
+    }
+
+    /// The number of groups that have jobs or a claim count. A group with both counts twice.
+    pub(super) fn count(&self) -> usize {
+        self.list.len() + self.window.len()
     }
 
     pub(super) fn window(&self) -> &GroupWindow {

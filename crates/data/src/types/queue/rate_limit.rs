@@ -84,6 +84,10 @@ impl GroupWindow {
         self.claims.get(at).filter(|(other, _)| **other == *name).map_or(0, |(_, claims)| *claims)
     }
 
+    pub(super) fn len(&self) -> usize {
+        self.claims.len()
+    }
+
     pub(super) fn names(&self) -> impl Iterator<Item = &[u8]> {
         self.claims.iter().map(|(name, _)| &**name)
     }

@@ -112,9 +112,18 @@ impl Stream {
 
     /// Removes these ids from the pending entries lists of all groups, whether the stream has such entries or not.
     pub fn remove_references(&mut self, ids: &[StreamId]) {
-        let has_any = |group: &&Group| ids.iter().any(|id| group.pending(*id).is_some());
-        let names: Vec<Vec<u8>> = self.groups().filter(has_any).map(|group| group.name().to_vec()).collect();
-        for name in names {
+        let is_sorted = ids.is_sorted();
+        let pending_of = |group: &Group| -> Vec<StreamId> {
+            // A trim may remove far more entries than a group has pending.
+            if is_sorted && group.pending_len() < ids.len() {
+                let pending = group.pending_from(ids[0]).map(|pending| pending.id);
+                return pending.filter(|id| ids.binary_search(id).is_ok()).collect();
+            }
+            ids.iter().copied().filter(|id| group.pending(*id).is_some()).collect()
+        };
+
+        let found = self.groups().map(|group| (group, pending_of(group))).filter(|(_, ids)| !ids.is_empty());
+        for (name, ids) in Vec::from_iter(found.map(|(group, ids)| (group.name().to_vec(), ids))) {
             self.modify_group(&name, |group| ids.iter().for_each(|id| _ = group.acknowledge(*id)));
         }
     }

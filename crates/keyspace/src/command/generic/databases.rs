@@ -6,7 +6,7 @@ use quorate_data::{error::CommandError, glob::Glob, number::parse_i64, random::R
 use quorate_inject::{Bug, is_injected};
 
 use super::flush_slots;
-use crate::command::estimates::{LOOKUP_STEPS, glob_steps};
+use crate::command::estimates::{LOOKUP_STEPS, flush_steps, glob_steps};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::command::scripts::scripting::is_flush_mode;
@@ -215,13 +215,13 @@ fn flush(ctx: &mut WriteCtx<'_>, databases: Range<usize>, reply: &mut Reply<'_>)
         _ => return Err(CommandError::SYNTAX),
     };
     ctx.keyspace.check_flush_in_region(databases.clone())?;
+    let keys: u64 = databases.clone().map(|db| ctx.keyspace.databases[db].table.len() as u64).sum();
+    ctx.check_room_for_flush(keys)?;
     if drops_indexes {
         ctx.keyspace.flush_search_indexes(databases.clone(), slots.is_some());
     }
-    if slots.is_some() {
-        let keys = databases.clone().map(|db| ctx.keyspace.databases[db].table.len() as u64);
-        reply.set_scanned(keys.sum::<u64>() * LOOKUP_STEPS);
-    }
+    let of_slots = if slots.is_some() { keys * LOOKUP_STEPS } else { 0 };
+    reply.set_scanned(of_slots + flush_steps(ctx.keyspace, databases.clone()));
     for db in databases {
         match &slots {
             Some(slots) => ctx.keyspace.flush_slots(db, slots),

@@ -256,16 +256,33 @@ impl WriteCtx<'_> {
         command: Option<&'static Command>,
         reply: &mut Reply<'_>,
     ) -> Outcome {
-        let mut run = move |ctx: &mut Self| handler(ctx, reply);
-        let Some(command) = command else { return run(self) };
-        if self.keyspace.capture_count() > 0 {
+        let is_observed = self.keyspace.capture_count() > 0 || !self.keyspace.observers.is_idle();
+        match command {
+            Some(command) if is_observed => self.call_observed(handler, command, reply),
+            _ => handler(self, reply),
+        }
+    }
+
+    /// Calls a handler whose changes are captured or recorded, and charges that.
+    #[inline(never)]
+    fn call_observed(&mut self, handler: WriteFn, command: &'static Command, reply: &mut Reply<'_>) -> Outcome {
+        let has_captures = self.keyspace.capture_count() > 0;
+        if has_captures {
             self.check_origins()?;
         }
-        if self.keyspace.observers.is_idle() { run(self) } else { self.call_recorded(command, run) }
+        let result = match self.keyspace.observers.is_idle() {
+            true => handler(self, reply),
+            false => self.call_recorded(command, |ctx| handler(ctx, reply)),
+        };
+
+        // Only captures and regions are the same on every replica, so no other observer adds to the charge.
+        let of_captures = if has_captures { self.keyspace.charge_pending_changes() } else { 0 };
+        let of_region = self.keyspace.observers.regions.as_mut().map_or(0, |regions| std::mem::take(&mut regions.recorder.steps));
+        reply.set_scanned(reply.scanned() + of_captures + of_region);
+        result
     }
 
     /// Records the effects of a command for Redis replicas, lost writes and other regions, and its author for the history.
-    #[inline(never)]
     fn call_recorded(
         &mut self,
         command: &'static Command,

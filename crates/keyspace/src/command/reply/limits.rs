@@ -123,6 +123,17 @@ impl<'a> Reply<'a> {
         fits || is_too_large
     }
 
+    /// Drops what was written from `start` on if it is large and other clients have too much unread. One write can wake any number of
+    /// clients that each get a copy of the same value. The value stays stored, so the client can ask again after it has been disconnected.
+    pub(crate) fn admit_copy(&mut self, start: usize) {
+        let Some(out) = self.out.as_mut().filter(|out| out.buf.len() > start + SHORT_BYTES) else { return };
+        if out.memory.is_some() && out.reserve(0, ReplyKind::Write) != Reservation::Granted {
+            self.omitted += out.buf.len() - start;
+            out.buf.truncate(start);
+            out.buf.shrink_to_fit();
+        }
+    }
+
     /// Writes only about the first `bytes` bytes, and measures the rest.
     #[must_use]
     pub(crate) fn limited(mut self, bytes: usize) -> Self {

@@ -217,7 +217,7 @@ pub(super) static COMMANDS: &[Command] = &[
         -4,
         flags!(WRITE DENYOOM FAST),
         Effects::VALUE,
-        Cost::ARGUMENTS.per_argument(64, 256),
+        Cost::REPLY.per_argument(64, 256),
         job_queues::qset,
     )
     .level(6)

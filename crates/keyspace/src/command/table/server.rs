@@ -138,7 +138,7 @@ pub(super) static COMMANDS: &[Command] = &[
         3,
         flags!(WRITE FAST),
         DATABASES.change(Change::SwapDb),
-        Cost::REMOVAL,
+        Cost::estimated(estimates::swap).stores_nothing(),
         databases::swapdb,
     )
     .categories(categories!(KEYSPACE DANGEROUS))

@@ -122,6 +122,7 @@ fn parse_count(text: &[u8]) -> Result<usize, CommandError> {
 
 /// Removes `count` of the list's `len` elements, and the key with the last one.
 fn drop_elements(ctx: &mut WriteCtx<'_>, key: &[u8], end: End, count: usize, len: usize) -> Outcome {
+    ctx.check_room_for_removal(key, count)?;
     let limit = ctx.rules().list_limit;
     if count > 0 {
         notify_popped(ctx, key, end);

@@ -166,6 +166,7 @@ pub(crate) fn spop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         }
         return Ok(());
     };
+    ctx.check_room_for_removal(key, count.unwrap_or(1).min(set.len()))?;
     if count.is_some_and(|count| count >= set.len()) {
         reply_set(set, reply);
         ctx.notify(NotifyFlags::SET, "spop", key);

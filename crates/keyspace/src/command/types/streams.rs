@@ -262,14 +262,14 @@ pub(crate) fn xadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let wanted = ctx.keyspace.first_stream_id(key).filter(is_next).map_or(args.id, RequestedId::Exactly);
     let id = new_id(old, wanted, now_ms, pairs)?;
     reply.set_scanned(trim_steps(old, args.mode, EXAMINED_MAX));
-    let add = |stream: &mut Stream| {
+    let mut add = |stream: &mut Stream| {
         stream.append(id, pairs, &rules);
         if let Some(message) = &message {
             message.record(stream, id, now_ms);
         }
-        let trimmed =
-            args.trim.is_some_and(|trim| trim_now(stream, &trim, args.mode, EXAMINED_MAX, level) > 0);
-        stream.apply_retention(now_ms) || trimmed
+        let removed = args.trim.map_or(0, |trim| trim_now(stream, &trim, args.mode, EXAMINED_MAX, level));
+        reply.set_scanned(reply.scanned() + removed_steps(stream, args.mode, removed));
+        stream.apply_retention(now_ms) || removed > 0
     };
     // The type is checked already, so skip the extra lookup of `modify_stream`.
     let is_trimmed = match ctx.modify(key).map(Value::as_stream_mut).transpose()? {
@@ -375,6 +375,8 @@ pub(crate) fn xtrim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         false => 0,
     };
     if gone > 0 {
+        let of_removed = ctx.get_stream(key)?.map_or(0, |stream| removed_steps(stream, mode, gone));
+        reply.set_scanned(reply.scanned() + of_removed);
         ctx.notify(NotifyFlags::STREAM, "xtrim", key);
     }
     reply.count(gone as usize);
@@ -503,10 +505,23 @@ fn check_setid(stream: &Stream, id: StreamId, entries_added: Option<u64>) -> Out
     }
 }
 
+/// The work of looking up one ID in one consumer group.
+const GROUP_STEPS: u64 = 3 * LOOKUP_STEPS;
+
+/// The work of asking the groups about the entries that a trim has removed. Their XADD has not paid for that.
+fn removed_steps(stream: &Stream, mode: Option<Mode>, removed: u64) -> u64 {
+    let lookups = match mode {
+        Some(Mode::Acked) => removed * stream.group_count() as u64,
+        Some(Mode::DelRef) => stream.groups().map(|group| removed.min(group.pending_len() as u64)).sum(),
+        _ => 0,
+    };
+    lookups * GROUP_STEPS
+}
+
 /// The work of a trim apart from the entries that it removes. ACKED skips up to `skipped_max` pending entries, and asks each group about each.
 fn trim_steps(stream: Option<&Stream>, mode: Option<Mode>, skipped_max: u64) -> u64 {
     let (Some(stream), Some(Mode::Acked | Mode::DelRef)) = (stream, mode) else { return 0 };
     let pending: usize = stream.groups().map(Group::pending_len).sum();
     let skipped = if mode == Some(Mode::Acked) { pending.min(stream.len()) as u64 } else { 0 };
-    (1 + skipped.min(skipped_max)) * stream.group_count() as u64 * LOOKUP_STEPS
+    (1 + skipped.min(skipped_max)) * (1 + stream.group_count() as u64) * GROUP_STEPS
 }

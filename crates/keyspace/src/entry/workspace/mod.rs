@@ -25,7 +25,7 @@ use std::sync::Arc;
 use quorate_script::{LogLine, Sha};
 
 use super::apply::{Host, NoHost};
-use super::batch::{BatchBuilder, Element, Header, patch_header};
+use super::batch::{BatchBuilder, Element, Header, parse_header, patch_header};
 use super::lock_conflict::{is_internal, lines};
 use crate::command::internal::participant::put_step;
 use crate::command::reply::Reply;
@@ -55,6 +55,9 @@ const BUFFER_MAX: usize = 1 << 20;
 
 /// A pipeline whose writes exceed its commands by this much is executed one command at a time.
 const PIPELINE_BYTES_MAX: usize = 16 << 20;
+
+/// The writes of a run are copied into a batch, a log entry, a message and the record of their transaction.
+const STEP_COPIES: u64 = 4;
 
 /// A temporary keyspace that executes a cross-shard transaction on copies of its keys.
 #[derive(Debug)]
@@ -375,8 +378,11 @@ impl Workspace {
         for (db, hash, record) in &loaded.records {
             keyspace.databases[*db].insert(*hash, record.clone());
         }
+        let stamp = parse_header(&self.payload).map(|header| header.memory).unwrap_or_default();
+        let of_host = usize::try_from(keyspace.limits(stamp, 0).host_bytes / STEP_COPIES).unwrap_or(usize::MAX);
         let limit =
             if self.is_pipeline { PIPELINE_BYTES_MAX } else { coordinator.settings.changes_bytes_max() };
+        let limit = limit.min(of_host);
         self.access_set().steps_bytes_max = limit + 2 * self.payload.len();
         self.access_set().begin_run();
     }

@@ -29,7 +29,7 @@ pub(crate) const RANGES: usize = 1 << 12;
 const BUCKETS_PER_RANGE_MAX: usize = 8;
 const SPLIT_LEN: usize = 160_000;
 /// The approximate memory of an effect and of a history, without their byte strings.
-const EFFECT_BYTES: u64 = 128;
+pub(crate) const EFFECT_BYTES: u64 = 128;
 pub(crate) const HISTORY_BYTES: usize = 200;
 /// A rebuild remembers for this long that a key was deleted which no other region has.
 const DELETION_MS: u64 = 10_000;
@@ -203,10 +203,10 @@ impl KeyHistory {
     }
 
     /// Drops the effects that have the changeset and the time of `next`, if that replaces the whole value and they take `bytes_min`. No
-    /// effect of another region can come between them. Returns whether it has dropped them.
-    pub(crate) fn drop_superseded(&mut self, next: &Effect, bytes_min: usize, fold: &mut Fold<'_>) -> bool {
+    /// effect of another region can come between them. Returns their memory, or 0 if they stay.
+    pub(crate) fn drop_superseded(&mut self, next: &Effect, bytes_min: usize, fold: &mut Fold<'_>) -> u64 {
         if !next.op().is_whole() || self.lag != Lag::Effects(0) {
-            return false;
+            return 0;
         }
         let is_superseded = |effect: &Effect| {
             (effect.time_ms, effect.region(), effect.origin.number)
@@ -214,12 +214,13 @@ impl KeyHistory {
         };
         let bytes: u64 =
             self.effects.iter().rev().take_while(|effect| is_superseded(effect)).map(bytes_of).sum();
-        if bytes >= bytes_min as u64 {
-            fold.folded_bytes +=
-                self.effects.iter().filter(|effect| is_superseded(effect)).map(bytes_of).sum::<u64>();
-            self.effects.retain(|effect| !is_superseded(effect));
+        if bytes < bytes_min as u64 {
+            return 0;
         }
-        bytes >= bytes_min as u64
+        let dropped: u64 = self.effects.iter().filter(|effect| is_superseded(effect)).map(bytes_of).sum();
+        fold.folded_bytes += dropped;
+        self.effects.retain(|effect| !is_superseded(effect));
+        dropped
     }
 
     /// Appends an effect of another region, which the value of the clients lacks.

@@ -52,7 +52,7 @@ use effect::{Effect, Origin};
 use history::{Fold, Histories, KeyHistory, KeyId, Lag};
 use note::PendingNotes;
 use progress::Progress;
-use recorder::Recorder;
+use recorder::{EffectMemory, Recorder};
 use run::Stored;
 use table::{Placement, RegionId, Service, TableId};
 
@@ -272,7 +272,7 @@ impl Regions {
     }
 
     /// Appends an effect of this region to the key's history and to the open changeset. With `compacts`, a large changeset loses the
-    /// effects that a new whole value supersedes, so that a script may replace a key any number of times.
+    /// effects that a new whole value supersedes, so that a script may replace a key any number of times. Returns what that has freed.
     pub(crate) fn add_own(
         &mut self,
         id: KeyId<'_>,
@@ -280,24 +280,29 @@ impl Regions {
         at_rest: impl FnOnce() -> Option<Stored>,
         effects: impl IntoIterator<Item = Effect>,
         compacts: bool,
-    ) {
+    ) -> EffectMemory {
         const COMPACT_BYTES_MIN: usize = 8 << 20;
         /// Compaction reads the whole changeset, so it must free at least this fraction.
         const GAIN_DIVISOR: usize = 256;
         let mut open = std::mem::take(&mut self.core.open);
+        let mut freed = EffectMemory::default();
         self.change_history(Target::Live, id, rules, at_rest, |history, fold| {
             for effect in effects {
                 if compacts
                     && open.len() > COMPACT_BYTES_MIN
-                    && history.drop_superseded(&effect, open.len() / GAIN_DIVISOR, fold)
+                    && let dropped @ 1.. = history.drop_superseded(&effect, open.len() / GAIN_DIVISOR, fold)
                 {
+                    let len = open.len();
                     changeset::remove_effects(&mut open, id.db, id.key, effect.time_ms);
+                    freed.in_histories += dropped;
+                    freed.in_changeset += (len - open.len()) as u64;
                 }
                 changeset::put_effect(&mut open, id.db, id.key, &effect);
                 history.push(effect, fold);
             }
         });
         self.core.open = open;
+        freed
     }
 
     /// The live histories and the checkpoint. `None` in a removed region that has loaded a snapshot since.

@@ -8,7 +8,7 @@ use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 use smallvec::SmallVec;
 
-use super::history::{KeyId, Lag};
+use super::history::{EFFECT_BYTES, KeyId, Lag};
 use super::note::Note;
 use super::run::Stored;
 use super::{Phase, Regions, Target};
@@ -44,6 +44,8 @@ pub(crate) struct Recorder {
     pub(crate) touched: Vec<Touched>,
     /// Effects that may still be rolled back.
     pub(crate) staged: Vec<(Touched, SmallVec<[SmallBytes; 1]>)>,
+    /// The keys of `staged` that were added under an undo log. Only the first effect on a key needs its old value.
+    pub(crate) staged_keys: BTreeSet<DbKey>,
     /// The effects of the running command follow from its arguments.
     pub(crate) ignores_old_values: bool,
     /// The running change is no write of this region: it is an expiry, or it comes from another region.
@@ -58,7 +60,31 @@ pub(crate) struct Recorder {
     pub(crate) transaction: (usize, bool),
     /// The `reads` of its [`Note::Write`].
     pub(crate) reads: Option<BTreeSet<DbKey>>,
+    /// The work of recording the effects of the command that has just run.
+    pub(crate) steps: u64,
     pub(crate) scratch: Vec<u8>,
+}
+
+/// The memory of some effects of this region. It depends only on their contents.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct EffectMemory {
+    pub(crate) in_histories: u64,
+    pub(crate) in_changeset: u64,
+}
+
+impl EffectMemory {
+    /// Adds an effect of `len` bytes on a key.
+    pub(crate) fn add_effect(&mut self, key: &[u8], len: usize) {
+        /// The database, the time and two lengths.
+        const HEADER_BYTES: usize = 9;
+        self.in_histories += EFFECT_BYTES + len as u64;
+        self.in_changeset += (HEADER_BYTES + key.len() + len) as u64;
+    }
+
+    /// Closing a changeset copies it.
+    pub(crate) fn total(self) -> u64 {
+        self.in_histories + 2 * self.in_changeset
+    }
 }
 
 /// One element of a batch.
@@ -94,8 +120,10 @@ impl Regions {
             last.is_replaced |= is_removed;
             return;
         }
-        let is_needed =
-            is_removed || !recorder.ignores_old_values || !self.live.keys.contains(KeyId { hash, db, key });
+        let lacks_base = || {
+            !self.live.keys.contains(KeyId { hash, db, key }) && !recorder.staged_keys.contains(&(db, key.into()))
+        };
+        let is_needed = is_removed || !recorder.ignores_old_values || lacks_base();
         let (expiry_ms, value) = (Some(record.expire_at_ms()), is_needed.then(|| record.value.clone()));
         recorder.touched.push(Touched {
             hash,

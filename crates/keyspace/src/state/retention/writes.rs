@@ -205,12 +205,17 @@ impl Keyspace {
         if !self.observers.writes.touched.is_empty() {
             self.weigh_command(args);
         }
-        // Until the element ends, the undo log holds the old values anyway.
-        if !self.can_undo()
-            && (self.observers.writes.weight >= WEIGHT_MAX || self.observers.excess_bytes() > WEIGHT_MAX)
-        {
-            self.settle_writes();
-            self.enforce_history_limit();
+        match &self.observers.undo {
+            None if self.observers.writes.weight >= WEIGHT_MAX || self.observers.excess_bytes() > WEIGHT_MAX => {
+                self.settle_writes();
+                self.enforce_history_limit();
+            }
+            // The undo log holds the old values anyway, but the history also has a record for each change. A rollback needs its swaps.
+            Some(undo) if !undo.has_swapped() && self.observers.excess_bytes() > WEIGHT_MAX => {
+                self.settle_writes();
+                while self.observers.excess_bytes() > 0 && self.drop_oldest_change() {}
+            }
+            _ => {}
         }
     }
 

@@ -149,7 +149,7 @@ async fn serve_proxy(
     env.memory.set_limit(
         Some(config.queue_memory_limit())
             .filter(|given| *given > 0)
-            .unwrap_or_else(resources::default_queue_memory),
+            .unwrap_or_else(|| resources::default_queue_memory(0)),
     );
     let (liveness, clients_max) =
         (Keepalive::after(config.tcp_keepalive()), config.maxclients().min(limits::clients_max() / 2));

@@ -211,7 +211,7 @@ impl Keyspace {
             // The capture ended with its stream. This is how other shards learn of it.
             false => (from, vec![b"\0capture", &capture.key, b""]),
         };
-        if from != to {
+        if from != to && access_set.has_room() {
             put_step(access_set.steps.entry(shard).or_default(), capture.db, 0, 0, &line);
         }
     }

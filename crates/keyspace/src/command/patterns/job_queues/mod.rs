@@ -31,6 +31,7 @@ use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
 use super::locks::NO_CLAIM;
+use crate::command::estimates::SORT_STEPS;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
 use crate::state::events::NotifyFlags;
@@ -386,7 +387,9 @@ pub(crate) fn qset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             _ => return Err(CommandError::SYNTAX),
         }
     }
-    queue_of(ctx, key)?.set_settings(settings);
+    let queue = queue_of(ctx, key)?;
+    reply.set_scanned(queue.groups_affected_by(&settings) as u64 * 2 * SORT_STEPS);
+    queue.set_settings(settings);
     reply.ok();
     Ok(())
 }

@@ -124,6 +124,7 @@ pub(crate) fn ltrim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         let len = list.len();
         let (start, count) = index_range(start, stop, len);
         let changes = count < len || list.shrinks(limit);
+        ctx.check_room_for_removal(key, len - count)?;
         // As in Redis, notify even if nothing is removed.
         ctx.notify(NotifyFlags::LIST, "ltrim", key);
         if count == 0 {

@@ -6,7 +6,10 @@ pub(crate) mod args;
 use quorate_data::error::CommandError;
 use quorate_data::types::hash::Hash;
 use quorate_data::types::set::Set;
+use quorate_data::size::{HASHED_MEMBER_BYTES, MEMBER_TTL_BYTES, MEMBER_TTL_INDEX_BYTES};
 use quorate_data::value::Value;
+
+use crate::command::cost::total_len;
 
 use super::hashes::reply_value;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
@@ -67,6 +70,18 @@ pub(crate) const SORTEDSET: MemberType = MemberType {
     persisted: "zpersist",
 };
 
+/// Charges the TTLs that these members have got. The first one also ends the compact encoding of the value.
+fn charge_ttls(ctx: &mut WriteCtx<'_>, members: &[&[u8]]) {
+    const COMPACT_MEMBERS_MAX: u64 = 512;
+    let Some(value) = ctx.peek(ctx.arg(1)) else { return };
+    let mut bytes = members.len() as u64 * MEMBER_TTL_BYTES + total_len(members);
+    if value.expirations().is_some_and(|expirations| expirations.len() <= members.len()) {
+        let converted = (value.member_count() as u64).min(COMPACT_MEMBERS_MAX);
+        bytes += MEMBER_TTL_INDEX_BYTES + converted * HASHED_MEMBER_BYTES;
+    }
+    ctx.keyspace.charge_bytes(bytes, 0);
+}
+
 impl MemberType {
     fn check_type<'a>(&self, value: Option<&'a Value>) -> Result<Option<&'a Value>, CommandError> {
         if value.is_none_or(|value| value.info().name == self.type_name) {
@@ -86,6 +101,9 @@ impl MemberType {
         };
         let key = ctx.arg(1);
         ctx.notify_members(self.class, event, key, members.iter().copied());
+        if event == self.ttl_set {
+            charge_ttls(ctx, members);
+        }
         ctx.track_member_expiry(key);
         ctx.delete_if_empty(key);
     }

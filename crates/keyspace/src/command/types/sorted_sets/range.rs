@@ -225,6 +225,7 @@ pub(super) fn remove_ranks(
     if ranks.is_empty() {
         return Ok(());
     }
+    ctx.check_room_for_removal(key, ranks.len())?;
     ctx.notify(NotifyFlags::SORTED_SET, event, key);
     if ranks.len() == len {
         ctx.delete(key);

@@ -244,7 +244,8 @@ pub(crate) fn xautoclaim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outco
         .pending_from(args.start)
         .take(attempts)
         .take_while(|pending| next == StreamId::MIN || pending.id < next);
-    reply.set_scanned(visited.count() as u64 * ENTRY_LOOKUP_STEPS);
+    // A claimed entry is found again for the reply, and moves between the indexes of two consumers.
+    reply.set_scanned((visited.count() + 2 * plan.claimed.len()) as u64 * ENTRY_LOOKUP_STEPS);
     reply.array(3);
     reply_id(reply, next);
     reply.array(plan.claimed.len());

@@ -15,6 +15,7 @@ use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::command::types::blocking::parse_timeout_ms;
 use crate::state::blocked_clients::{BlockRequest, BlockedOn};
+use crate::command::estimates::{LOOKUP_STEPS, glob_steps};
 use crate::state::keyspace::Keyspace;
 
 const WRONG_POSITION: CommandError =
@@ -49,6 +50,11 @@ impl<'a> Options<'a> {
             }
         }
         if rest.is_empty() { Ok(options) } else { Err(CommandError::SYNTAX) }
+    }
+
+    /// The work of [`Self::wants`] for an entry, apart from the pattern.
+    fn filter_steps(&self, entry: &Entry<'_>) -> u64 {
+        if self.filter.is_some() { (2 + entry.len() as u64) * LOOKUP_STEPS } else { 0 }
     }
 
     fn wants(&self, entry: &Entry<'_>) -> Result<bool, CommandError> {
@@ -103,13 +109,16 @@ fn reply_unread(
     let gaps = group.gaps_ahead().filter(|_| !is_injected(Bug::GapIsSilent));
     let end = gaps.map_or(StreamId::MAX, |(first, _)| first);
     let start = from.next().filter(|_| stream.last_id().min(end) > from);
-    let (mut to, mut wanted) = (from, Vec::new());
+    let (mut to, mut wanted, mut steps) = (from, Vec::new(), 0);
     for entry in start.into_iter().flat_map(|start| stream.entries(start, end)).take(EXAMINED_MAX) {
         if wanted.len() == options.count {
             break;
         }
         to = entry.id;
-        if options.wants(&entry)? {
+        steps += options.filter_steps(&entry);
+        let is_wanted = options.wants(&entry);
+        reply.set_scanned(steps + options.filter.as_ref().map_or(0, |(_, pattern)| glob_steps(pattern)));
+        if is_wanted? {
             wanted.push(entry);
         }
     }
