@@ -1,9 +1,11 @@
 """Support for tests in which a request crashes or stalls the nodes."""
 
 import re
+import shlex
 from collections.abc import Sequence
+from pathlib import Path
 
-from cluster import Node, eventually
+from cluster import Cluster, Node, binary, eventually
 
 # With the bug EntryCrashesProcess and its relatives: a value that is fatal in a command, and an argument that is fatal in a job or
 # in a blocked command that is being served.
@@ -51,3 +53,11 @@ def crash_loop(nodes: Sequence[Node], known: Sequence[str] = ()) -> str:
         node.process.wait()
     reap(nodes)
     return request
+
+
+def limit_memory(cluster: Cluster, folder: Path, megabytes: int) -> None:
+    """Gives the further nodes of a cluster a limit for their data segments. An allocation beyond it ends the node."""
+    program = folder / "limited"
+    program.write_text(f'#!/bin/sh\nulimit -d {megabytes * 1024}\nexec {shlex.quote(str(binary()))} "$@"\n')
+    program.chmod(0o755)
+    cluster.program = str(program)

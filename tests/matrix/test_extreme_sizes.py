@@ -6,7 +6,8 @@ import shlex
 import time
 
 import pytest
-from cluster import binary, eventually
+from cluster import eventually
+from fatal_requests import limit_memory
 from lines import MIB, commands, generate
 from resp_client import encode
 
@@ -124,10 +125,7 @@ def fill(node):
 @pytest.mark.parametrize("maxmemory", ["0", "384mb"])
 def test_a_node_survives_extreme_requests_and_starts_again(make_cluster, tmp_path, long, figures, maxmemory):
     cluster = make_cluster([*SETTINGS, f"maxmemory={maxmemory}"])
-    cluster.program = tmp_path / "limited"
-    cluster.program.write_text(f'#!/bin/sh\nulimit -d {DATA_LIMIT_MIB * 1024}\nexec {shlex.quote(str(binary()))} "$@"\n')
-    cluster.program.chmod(0o755)
-    cluster.program = str(cluster.program)
+    limit_memory(cluster, tmp_path, DATA_LIMIT_MIB)
     node = cluster.start(1).nodes[0]
     waits = ("migrate", "watch", "qwait", "getlease", "lock", "xsub")
     table = [c for c in commands(node) if c.has_keys and "blocking" not in c.flags and c.name not in waits]

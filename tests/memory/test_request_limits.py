@@ -1,6 +1,13 @@
 """The leader stamps its free memory into each entry, so that every node refuses the same requests (R217)."""
 
+import contextlib
+import random
+
+import pytest
 from cluster import eventually
+from fatal_requests import limit_memory
+from resp_client import encode
+from test_active_regions import group, merge
 from test_relayed_replies import MB
 
 FILL = "for i = 1, 1000 do redis.call('SETBIT', '{k}' .. i, 8e6, 1) end"
@@ -39,3 +46,76 @@ def test_a_full_host_without_maxmemory_refuses_writes_and_allows_deletes(make_cl
 
         assert c.call("DEL", "large") == 1
         eventually(lambda: c.call("SET", "k", 1), "writes are accepted again")
+
+
+def limited(make_cluster, tmp_path, *settings, megabytes=500):
+    """A node that the kernel ends when it takes more memory."""
+    cluster = make_cluster(["cores=1", "write-timeout=120000", *settings])
+    limit_memory(cluster, tmp_path, megabytes)
+    return cluster.start(1).nodes[0]
+
+
+def assert_survives(node):
+    assert node.alive and node.call("PING") == "PONG"
+    node.kill()
+    node.restart()
+    eventually(lambda: node.call("DBSIZE") >= 0, "the node has replayed its log", timeout=120)
+
+
+def test_a_script_under_a_capture_of_values_does_not_end_the_node(make_cluster, tmp_path):
+    node = limited(make_cluster, tmp_path, "shards=1")
+    with node.connect(timeout=120) as c:
+        c.call("HSET", "h", *(word for n in range(500) for word in (n, random.Random(n).randbytes(100))))
+        c.call("XCFGSET", "changes", "CAPTURE", "h", "VALUES")
+        assert c.call("EVAL", "for i = 1, 20000 do redis.call('HINCRBY', 'h', 'n', 1) end return 1", 0) == 1
+        assert c.call("XLEN", "changes") == 20000
+    assert_survives(node)
+
+
+@pytest.mark.extended
+def test_a_region_refuses_values_that_it_has_no_room_to_send(make_cluster, tmp_path):
+    def settings(name):
+        return ["region-secret=a secret of the regions", f"region={name}", "shard-logs=shared"]
+
+    east, west = limited(make_cluster, tmp_path, *settings("east")), make_cluster(settings("west")).start(1).nodes[0]
+    group(east, west)
+    with east.connect(timeout=120) as c:
+        c.call("SETBIT", "a", 50 * MB * 8, 1)
+        assert c.pipeline([("BITOP", "NOT", "b", "a")])[0].code == "OOM"
+        c.call("DEL", "a")
+        copies = "redis.call('SETRANGE', 'c', 1e6, 'x') for i = 1, 1000 do redis.call('COPY', 'c', 'c' .. i) end"
+        eventually(lambda: "the script was ended" in str(c.pipeline([("EVAL", copies, 0)])[0]), "the script reaches its limit")
+    merge(east, west)
+    assert west.call("DBSIZE") == east.call("DBSIZE") > 1
+    assert_survives(east)
+
+
+def test_a_script_that_needs_several_logs_is_limited_by_the_host(make_cluster, tmp_path):
+    node = limited(make_cluster, tmp_path, "shards=4", "shard-logs=separate")
+    script = "local v = string.rep('x', 1e6) for i = 1, 1000 do redis.call('SET', KEYS[i % 4 + 1], v) end"
+    with node.connect(timeout=120) as c:
+        (refused,) = c.pipeline([("EVAL", script, 4, "a", "b", "c", "d")])
+        assert refused.code == "OOM" and "request-memory-max" in str(refused)
+        assert c.call("DBSIZE") == 0
+    assert_survives(node)
+
+
+def test_a_monitor_is_closed_before_a_script_fills_the_memory_with_its_lines(make_cluster, tmp_path):
+    node = limited(make_cluster, tmp_path, "shards=1")
+    with node.connect() as monitor, node.connect(timeout=120) as c:
+        monitor.call("MONITOR")
+        assert c.call("EVAL", "local v = string.rep('x', 1e6) for i = 1, 900 do redis.call('SET', 'k', v) end return 1", 0) == 1
+    assert "its unread output exceeds queue-memory-limit" in node.log()
+    assert node.call("PING") == "PONG"
+
+
+@pytest.mark.parametrize("size", [MB // 2, 4 * MB])
+def test_a_large_value_for_many_blocked_clients_does_not_end_the_node(make_cluster, tmp_path, size):
+    node = limited(make_cluster, tmp_path, "shards=1", megabytes=700)
+    count = min(900, 1200 * MB // size)
+    with contextlib.ExitStack() as stack:
+        for _ in range(count):
+            stack.enter_context(node.open_socket()).sendall(encode("XREAD", "BLOCK", 0, "STREAMS", "s", "$"))
+        eventually(lambda: node.info("clients")["blocked_clients"] == str(count), "all clients block")
+        node.call("XADD", "s", "*", "f", "x" * size, timeout=120)
+        assert int(node.info("memory")["used_memory_peak"]) < 400 * MB

@@ -10,6 +10,7 @@ from injection import require_bug
 from load import Load
 from resp_client import as_map, encode
 from test_health import http
+from two_regions import confirmed, order
 
 CRASHES = "EntryCrashesProcess"
 
@@ -341,3 +342,45 @@ def test_a_request_that_stalls_a_parallel_run_is_named_after_a_restart(make_clus
     wait_logged([node], "(EVALSHA of user default)")
     restart([node], named_request(node.log()))
     assert_serving(cluster, a=b"1", bad=None, b=b"1")
+
+
+@pytest.mark.extended
+@pytest.mark.slow_elections
+def test_a_former_primary_reports_a_request_that_the_standby_has_discarded(make_cluster):
+    cluster = make_cluster(["shard-logs=shared"])
+    complaints = cluster.complaints
+    cluster.complaints = lambda: [text for text in complaints() if "an injected crash" not in text]
+    east = cluster.add("--region", "east").wait_answers()
+    cluster.environment = {"QUORATE_INJECT_BUG": CRASHES}
+    west = cluster.add("--region", "west").wait_answers()
+    require_bug(west)
+    confirmed(east, "SET", "before", "kept")
+    assert east.call("SET", "bad", FATAL) == "OK"
+    request = crash_loop([west])
+    east.kill()
+
+    restart([west], f"{request}+without-1")
+    wait_logged([west], "has discarded request")
+    order(west, "TAKEOVER", "east")
+    restart([west], None)
+    east.launch()
+    eventually(lambda: "have discarded a request" in east.log(), "the former primary reports the request", timeout=60)
+    eventually(lambda: assert_serving(cluster, bad=None) is None, "both regions lack it", timeout=60)
+
+
+def test_a_cross_shard_job_that_stalls_the_node_is_named_and_can_be_removed(make_cluster):
+    cluster = make_cluster(["shards=4", "shard-logs=separate", f"script-steps-max={STEPS_MAX}"]).start(1)
+    (node,) = cluster.nodes
+    node.call("QADD", "jobs", f'EVAL "{ENDLESS}" 4 a b c d', "CALL", "ID", "j", "DELAY", 200)
+    named = 'a command outside the log, during the cross-shard job of queue "jobs" in database 0'
+    eventually(lambda: f"stuck at {named}" in node.log(), "the node names the job", timeout=60)
+
+    node.kill()
+    node.environment["QUORATE_RUN_CROSS_SHARD_JOBS"] = "no"
+    node.restart()
+    assert f"ended at {named}" in current_run(node)
+    assert node.call("QJOB", "CANCEL", "jobs", "j") == 1
+
+    node.call("QADD", "jobs", "MSET a 1 b 1 c 1 d 1", "CALL")
+    node.call("CONFIG", "SET", "run-cross-shard-jobs", "yes")
+    eventually(lambda: node.call("GET", "d") == b"1", "the next job runs")

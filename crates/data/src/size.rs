@@ -25,6 +25,8 @@ pub const HASHED_MEMBER_BYTES: u64 = 48;
 pub const SORTED_MEMBER_BYTES: u64 = 96;
 /// The memory of one node or pending entry of a stream, beside its bytes.
 pub const STREAM_PART_BYTES: u64 = 96;
+/// The further memory of the indexes of a consumer group or a consumer.
+const STREAM_READER_BYTES: u64 = 128;
 /// The memory of a set, a hash or a sorted set whose members have a TTL, without its members. It has no compact encoding.
 pub const MEMBER_TTL_INDEX_BYTES: u64 = 1024;
 /// The memory of one member in the two indexes of TTLs, beside a long name.
@@ -90,7 +92,11 @@ impl Value {
                 Size::new(hash.len(), bytes, HASHED_MEMBER_BYTES)
             }
             Self::SortedSet(set) => Size::new(set.len(), set.member_bytes(), SORTED_MEMBER_BYTES),
-            Self::Stream(stream) => Size::of_fields(&**stream, STREAM_PART_BYTES, memory_max),
+            Self::Stream(stream) => {
+                let size = Size::of_fields(&**stream, STREAM_PART_BYTES, memory_max);
+                let readers: usize = stream.groups().map(|group| 1 + group.consumers().len()).sum();
+                Size { memory: size.memory + readers as u64 * STREAM_READER_BYTES, ..size }
+            }
             Self::Queue(queue) => {
                 let size = Size::of_fields(&**queue, JOB_BYTES, memory_max);
                 Size { memory: size.memory + QUEUE_BYTES, ..size }

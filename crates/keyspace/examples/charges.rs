@@ -17,7 +17,7 @@ mod cases;
 #[path = "../tests/families/lines.rs"]
 mod lines;
 
-use cases::{SCALES, Scale, State, abbreviated, commands, words};
+use cases::{ALTERNATING, SCALES, Scale, State, abbreviated, commands, words};
 use lines::Line;
 use quorate_keyspace::command::{Command, Flags};
 
@@ -25,6 +25,10 @@ const RANDOM_LINES: usize = 1;
 const PIPELINE_LENGTHS: [usize; 2] = [20, 200];
 const LOOP_STEPS: u64 = 2_000_000;
 const LOOP: &str = "EVAL local~call=redis.pcall~while~true~do~call(unpack(ARGV))~end 0";
+
+/// Its first argument is the number of words of the first command.
+const PAIR_LOOP: &str =
+    "EVAL local~call,n=redis.pcall,ARGV[1]+1~while~true~do~call(unpack(ARGV,2,n))~call(unpack(ARGV,n+1))~end 0";
 
 /// Applies an entry. Callgrind finds this function by its name.
 #[inline(never)]
@@ -55,12 +59,32 @@ fn entries(mode: &str, command: &Command, line: &Line) -> Vec<(String, Vec<Line>
     }
 }
 
+/// Measures an entry, and prints the result.
+fn report(state: &mut State, lines: &[Line], [label, scale, name]: [&str; 3]) {
+    let payload = state.payload(lines);
+    let start = cpu_nanoseconds();
+    measured(state, &payload);
+    let ns = cpu_nanoseconds() - start;
+    println!("{label}\t{scale}\t{}\t{ns}\t{name}", state.keyspace.entry_steps());
+}
+
+/// Measures a loop around each pair of commands whose text has the filter.
+fn run_pairs(state: &mut State, filter: &str, scale: Scale) {
+    for texts in ALTERNATING.iter().filter(|texts| texts.join(" ").to_lowercase().contains(filter)) {
+        let [first, second] = texts.map(words);
+        let line = [words(PAIR_LOOP), words(&first.len().to_string()), first, second].concat();
+        report(state, &[line], ["loops", scale.name, &texts.join("; ")]);
+        state.refill();
+    }
+}
+
 fn run(mode: &str, filter: &str, scale: Scale) {
     let mut state = State::new(scale);
     if mode == "loops" {
         state.run_text(&format!(
             "\0directory.set config.script-steps-max {LOOP_STEPS} debug.disable-deny-scripts 1"
         ));
+        run_pairs(&mut state, filter, scale);
     }
     let is_selected = |command: &&Command| match filter.strip_prefix('=') {
         Some(name) => command.name == name,
@@ -73,12 +97,7 @@ fn run(mode: &str, filter: &str, scale: Scale) {
         }
         for line in lines {
             for (label, lines) in entries(mode, command, &line) {
-                let payload = state.payload(&lines);
-                let start = cpu_nanoseconds();
-                measured(&mut state, &payload);
-                let ns = cpu_nanoseconds() - start;
-                let steps = state.keyspace.entry_steps();
-                println!("{label}\t{}\t{steps}\t{ns}\t{}", scale.name, abbreviated(&line));
+                report(&mut state, &lines, [&label, scale.name, &abbreviated(&line)]);
                 if command.is_write() {
                     state.reset_after(&line);
                 }

@@ -204,6 +204,10 @@ const BUGS: &[(Bug, Test)] = &[
         Test::Rule(crate::request_limits::a_transaction_beyond_a_limit_has_no_effect),
     ),
     (
+        Bug::RecordedChangesUncharged,
+        Test::Rule(crate::request_limits::deleted_keys_add_up_while_their_changes_are_recorded),
+    ),
+    (
         Bug::OutdatedMemoryStamp,
         Test::Rule(crate::request_limits::entries_in_flight_do_not_each_get_the_free_memory_of_the_host),
     ),

@@ -1,6 +1,7 @@
 //! No request uses more work or memory than its limits allow, and a transaction that would has no effect (R217, R218).
 
 use quorate_keyspace::batch::{BatchBuilder, Header};
+use quorate_keyspace::regions::{COMMAND, Change, NewRegion, Request};
 use quorate_keyspace::{Keyspace, MemoryStamp, NoHost, Workers};
 
 use crate::families::lines::{Line, Lines};
@@ -299,4 +300,87 @@ fn replicas_agree_on_random_requests_near_the_limits() {
 #[ignore = "extended"]
 fn replicas_agree_on_random_requests_with_more_seeds() {
     compare_random_requests(5..200);
+}
+
+/// A region whose peer never answers.
+fn region(settings: &[(&str, u64)]) -> Pair {
+    let mut pair = Pair::new(settings);
+    let region = |name: &str, cluster| NewRegion { name: name.to_owned(), cluster, addresses: Vec::new() };
+    let add = Request::Change(Change::Add { region: region("west", 2), primary: region("east", 1) });
+    let mut batch = BatchBuilder::new();
+    batch.command(0, &[COMMAND, &add.encode()]);
+    pair.apply(batch);
+    assert!(pair.keyspace().regions().is_some());
+    pair
+}
+
+const ENDED: &str = "-OOM the script was ended: it needs more memory than request-memory-max allows";
+
+#[test]
+pub(crate) fn deleted_keys_add_up_while_their_changes_are_recorded() {
+    let limits = [("request-memory-max", 4 * MB)];
+    let script = "EVAL for~i=1,10000~do~local~k=string.rep('k',1000)..i~redis.call('SET',k,1)~redis.call('DEL',k)~end~return~1 0";
+    let mut plain = Pair::new(&limits);
+    assert_eq!(plain.run(script), "1");
+    let reply = plain.run(&format!("PING; {script}"));
+    assert!(reply.starts_with(DISCARDED), "an undo log has the names: {reply}");
+
+    assert_eq!(plain.run("XCFGSET changes CAPTURE *"), "+OK");
+    for mut pair in [plain, region(&limits)] {
+        let reply = pair.run(script);
+        assert!(reply.starts_with(ENDED), "{reply}");
+    }
+}
+
+#[test]
+fn a_script_that_has_used_its_memory_records_changes_without_values() {
+    let mut pair = Pair::new(&[("request-memory-max", 4 * MB)]);
+    pair.run("XCFGSET changes CAPTURE * VALUES");
+    pair.run(&format!("SET k {}", "x".repeat(50_000)));
+    assert_eq!(pair.run("EVAL for~i=1,1000~do~redis.call('SETRANGE','k',0,'y')~end~return~1 0"), "1");
+
+    assert_eq!(pair.run("XLEN changes"), "1001");
+    let with_values = pair.run("XRANGE changes - +").matches("yxxx").count();
+    assert!((80..130).contains(&with_values), "{with_values}");
+}
+
+#[test]
+fn a_region_refuses_a_command_whose_effects_do_not_fit() {
+    let mut pair = region(&[("request-memory-max", 8 * MB)]);
+    assert_eq!(pair.run("SETBIT a 24000000 1"), "0");
+    for _ in 0..5 {
+        pair.run("EVAL for~i=1,10000~do~redis.call('ZADD','z',i,redis.call('ZCARD','z'))~end 0");
+    }
+    for text in ["BITOP NOT b a", "COPY a b", "RENAME a b", "MOVE a 1", "ZREMRANGEBYRANK z 1 -1", "ZPOPMIN z 50000"] {
+        assert_eq!(pair.run(text), NO_MEMORY, "{text}");
+        assert!(pair.run(&format!("SET first 1; {text}")).starts_with(DISCARDED), "{text}");
+    }
+    assert_eq!(pair.run("DBSIZE"), "2");
+    assert_eq!(pair.run("ZREMRANGEBYRANK z 1 1000"), "1000");
+    assert_eq!(pair.run("DEL a z"), "2");
+}
+
+#[test]
+fn a_region_does_not_add_up_the_values_that_a_script_replaces() {
+    let mut pair = region(&[("request-memory-max", 48 * MB)]);
+    assert_eq!(pair.run("EVAL for~i=1,1000~do~redis.call('SET','k',string.rep('x',1e5))~end~return~1 0"), "1");
+}
+
+#[test]
+fn members_with_a_ttl_count_with_their_indexes() {
+    for call in ["'HSETEX','k'..i,'EX',100,'FIELDS',1,'f','v'", "'SADDEX','k'..i,'EX',100,'MEMBERS',1,'m'"] {
+        let mut pair = Pair::new(&[("request-memory-max", 4 * MB)]);
+        let reply = pair.run(&format!("EVAL for~i=1,5000~do~redis.call({call})~end 0"));
+        assert!(reply.starts_with(ENDED), "{call}: {reply}");
+    }
+}
+
+#[test]
+fn repeated_swaps_are_undone() {
+    let mut pair = Pair::new(&[("request-memory-max", 4 * MB)]);
+    pair.run("SET a 1");
+    let before = pair.run("DEBUG DIGEST");
+    let swaps = "SWAPDB 0 1; SET b 1; SWAPDB 1 2; SWAPDB 0 2; DEL a; SWAPDB 0 1";
+    assert!(pair.run(&format!("{swaps}; SETBIT k 80000000 1")).starts_with(DISCARDED));
+    assert_eq!(pair.run("DEBUG DIGEST"), before);
 }

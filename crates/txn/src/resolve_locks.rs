@@ -29,6 +29,9 @@ const LOCK_AGE_MAX: Duration = Duration::from_secs(60);
 /// A gateway node that has been silent for this long is presumed dead.
 const GATEWAY_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// A log line has this much of the name of a queue.
+const QUEUE_NAME_BYTES_MAX: usize = 200;
+
 /// The tasks in progress, by transaction and shard.
 type InProgress = Rc<RefCell<BTreeSet<(TxnId, usize)>>>;
 
@@ -53,7 +56,8 @@ pub(crate) async fn run_lock_resolver(node: Rc<Gateway>) {
                 while replica.take_due_call().is_some() {}
                 continue;
             }
-            if replica.with_keyspace(|k| k.has_due_calls()) && !node.cluster.is_out_of_space() {
+            let runs_jobs = node.config.run_cross_shard_jobs() && !node.cluster.is_out_of_space();
+            if runs_jobs && replica.with_keyspace(|k| k.has_due_calls()) {
                 spawn_once(&in_progress, (TxnId::default(), shard), run_job_commands(node.clone(), shard));
             }
             for id in silent_lock_holders(replica) {
@@ -151,11 +155,19 @@ pub async fn resolve_all_locks(node: &Rc<Gateway>, shard: usize) -> Result<(), C
 
 /// Executes the commands of jobs that a shard has deferred. A command that fails becomes due again.
 async fn run_job_commands(node: Rc<Gateway>, shard: usize) {
-    while let Some((db, line)) = node.shards.opened()[shard].take_due_call() {
+    let progress = node.replica.consensus().apply_progress();
+    while node.config.run_cross_shard_jobs()
+        && let Some((db, line)) = node.shards.opened()[shard].take_due_call()
+    {
         let mut batch = BatchBuilder::new();
         batch.command_by(NODE_USER, db, &line.iter().map(Vec::as_slice).collect::<Vec<_>>());
         let Some(client) = node.host().map(|host| host.internal_client()) else { return };
+        
+        // The line is `\0call queue number ...`.
+        let queue = line[1][..line[1].len().min(QUEUE_NAME_BYTES_MAX)].escape_ascii();
+        progress.set_cross_shard_job(shard, Some(format!("job of queue \"{queue}\" in database {db}")));
         execute::run(Request::new(node.clone(), client, batch.finish_alone(), Vec::new())).await;
+        progress.set_cross_shard_job(shard, None);
     }
 }
 

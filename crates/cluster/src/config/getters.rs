@@ -301,6 +301,8 @@ getters! {
     search_document_max: usize = "search-document-max" size;
     /// The memory in use at which search indexes stop growing; 0 derives it from the host.
     search_memory_limit: u64 = "search-memory-limit" bytes;
+    /// Whether this node runs the commands of jobs that need several shards.
+    run_cross_shard_jobs: bool = "run-cross-shard-jobs" |slot| slot.number() != 0;
     /// Whether this node builds search indexes.
     search_indexing: bool = "search-indexing" |slot| slot.number() != 0;
     /// The region of this node; empty if it was not given.

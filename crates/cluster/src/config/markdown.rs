@@ -193,7 +193,7 @@ const SUBJECTS: &[(&str, Members)] = &[
         "Storage",
         Members::Named(
             "dir appendfsync appendonly disk-free-min log-direct-io segment-size snapshot-log-size log-keep-size \
-             follower-log-max scrub-* discard-requests",
+             follower-log-max scrub-* discard-requests run-cross-shard-jobs",
         ),
     ),
     (

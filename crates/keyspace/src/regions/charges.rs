@@ -67,8 +67,7 @@ impl WriteCtx<'_> {
 
         // Such an effect is short, but folding it builds the value a second time.
         let copies = if translation.follows_from_arguments() { 1 } else { EFFECT_COPIES };
-        let in_effects = value_bytes.saturating_mul(copies + 1);
-        self.check_room(in_effects.saturating_add((EFFECT_COPIES + 1) * total_len(self.args)))
+        self.check_room(value_bytes.saturating_mul(copies).saturating_add(EFFECT_COPIES * total_len(self.args)))
     }
 
     /// In a region, refuses to remove `count` elements of a key if the host has no room for an effect that names each.

@@ -480,6 +480,8 @@ impl Keyspace {
             let record = self.change_record(capture.into, change, values);
             self.budget.add_steps(std::mem::take(&mut values.steps));
             let Some(words) = record else { continue };
+            // A dump is built in a growing buffer, and its value is copied for the record.
+            self.budget.note_temporary(2 * words.iter().map(|word| word.len() as u64).sum::<u64>());
             let words: SmallVec<[&[u8]; 8]> = words.iter().map(|word| &**word).collect();
             match &change.key {
                 Some(of_key) if is_workspace => self.put_captured_change(capture, of_key, &words),

@@ -6,12 +6,14 @@ use std::collections::BTreeMap;
 
 use quorate_keyspace::batch::{BatchBuilder, Header, SEMANTICS};
 use quorate_keyspace::command::{Command, Handler, table};
+use quorate_keyspace::regions::{COMMAND, Change, NewRegion, Request};
 use quorate_keyspace::{Host, Keyspace, Outcome, Reply};
 use quorate_resp::Protocol;
 
 use crate::lines::{Line, Lines};
 
 const TIME_MS: u64 = 1_700_000_030_000;
+const REGION_BYTES_MAX: usize = 200 << 20;
 
 /// The sizes of a state and of the commands that run on it.
 #[derive(Clone, Copy, Debug)]
@@ -25,16 +27,33 @@ pub(crate) struct Scale {
     arguments: usize,
     /// The keys, consumer groups, consumers and scripts that the commands do not name.
     others: usize,
+    /// The further consumer groups of the stream, and the groups of the queue.
+    groups: usize,
+    observer: Observer,
 }
 
-const SMALL: Scale = Scale { name: "small", elements: 300, element_bytes: 40, arguments: 10, others: 100 };
+/// What records the changes of the keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Observer {
+    None,
+    /// A capture of all keys, with their values.
+    Capture,
+    /// An active-active region that writes all keys.
+    Region,
+}
 
-pub(crate) const SCALES: [Scale; 5] = [
+const SMALL: Scale =
+    Scale { name: "small", elements: 300, element_bytes: 40, arguments: 10, others: 100, groups: 0, observer: Observer::None };
+
+pub(crate) const SCALES: [Scale; 8] = [
     SMALL,
     Scale { name: "elements", elements: 3000, ..SMALL },
     Scale { name: "lengths", element_bytes: 400, ..SMALL },
     Scale { name: "arguments", arguments: 100, ..SMALL },
     Scale { name: "surroundings", others: 1000, ..SMALL },
+    Scale { name: "groups", groups: 3000, ..SMALL },
+    Scale { name: "capture", elements: 1000, observer: Observer::Capture, ..SMALL },
+    Scale { name: "region", elements: 3000, observer: Observer::Region, ..SMALL },
 ];
 
 /// Lines that random arguments rarely find. `{n}` is the number of elements, `{far}` is 10,000 times that, and `{doc}` is a document of
@@ -106,9 +125,19 @@ const EXPENSIVE: &[&str] = &[
     "MEMORY USAGE stream:0 SAMPLES 0",
     "MEMORY USAGE queue:0 SAMPLES 0",
     "FLUSHALL SLOTS 1 1",
+    "SWAPDB 0 1",
+    "HINCRBY hash:0 m1 1",
+    "RENAME zset:0 new",
+    "LTRIM list:0 -1 1",
+    "SPOP set:0 {n}",
+    "ZREMRANGEBYRANK zset:0 1 -1",
+    "HEXPIRE hash:0 1000 FIELDS 1 m1",
     "XADD new * f v",
     "XADD stream:0 ACKED MAXLEN 1 * f v",
     "XTRIM stream:0 MAXLEN 1 ACKED",
+    "XADD stream:0 DELREF MAXLEN 1 * f v",
+    "XSUB stream:0 g2 MATCH f *a*b*c",
+    "XSUB stream:0 g2 MATCH missing x",
     "XRANGE stream:0 - +",
     "XREVRANGE stream:0 + -",
     "XREAD STREAMS stream:0 0",
@@ -159,6 +188,26 @@ const EXPENSIVE: &[&str] = &[
     "EVAL for~i=1,{n}~do~redis.call('JSON.SET','new'..i,'$','[]')~end 0",
     "EVAL for~i=1,{n}~do~redis.call('BF.ADD','new'..i,'x')~end 0",
     "EVAL for~i=1,{n}~do~redis.call('PFADD','new'..i,'x')~end 0",
+    "EVAL for~i=1,{n}~do~redis.call('HSETEX','new'..i,'EX',100,'FIELDS',1,'f','v')~end 0",
+    "EVAL for~i=1,{n}~do~redis.call('SADDEX','new'..i,'EX',100,'MEMBERS',1,'m')~end 0",
+    "EVAL for~i=1,{n}~do~redis.call('SET',ARGV[1]..i,1)~redis.call('DEL',ARGV[1]..i)~end 0 {doc:small}",
+];
+
+/// Commands that are cheap when they are repeated, but not when they alternate with these. A loop runs both.
+#[allow(dead_code, reason = "only the benchmark has loops")]
+pub(crate) const ALTERNATING: &[[&str; 2]] = &[
+    ["QJOB PAUSE queue:0 *", "QJOB RESUME queue:0 *"],
+    ["QSET queue:0 GROUPLIMIT 1", "QSET queue:0 GROUPLIMIT 2"],
+    ["QSET queue:0 GROUPRATE 1 100", "QSET queue:0 GROUPRATE 2 100"],
+    ["SET new 1", "SWAPDB 0 1"],
+    ["SET new 1", "FLUSHDB"],
+    ["RENAME zset:0 new", "RENAME new zset:0"],
+    ["HINCRBY hash:0 m1 1", "HINCRBY hash:1 m1 1"],
+    ["XADD stream:0 * f v", "XTRIM stream:0 MAXLEN 100 DELREF"],
+    ["XADD stream:0 * f v", "XTRIM stream:0 MAXLEN 100 ACKED"],
+    ["XGROUP CREATE stream:0 new 0", "XGROUP DESTROY stream:0 new"],
+    ["XAUTOCLAIM stream:0 g1 c2 0 0 COUNT 10000", "XAUTOCLAIM stream:0 g1 c1 0 0 COUNT 10000"],
+    ["HEXPIRE hash:0 1000 FIELDS 1 m1", "HPERSIST hash:0 FIELDS 1 m1"],
 ];
 
 /// Every command and subcommand that apply executes.
@@ -206,8 +255,19 @@ impl State {
         let copies = state.payloads.keys().filter_map(|key| Some((key.strip_suffix(b":0")?, key)));
         let copies = copies.map(|(family, key)| ([family, b":1"].concat(), state.payloads[key].clone()));
         state.payloads.extend(Vec::from_iter(copies));
+        if scale.observer == Observer::Region {
+            state.become_region();
+        }
         state.refill();
         state
+    }
+
+    /// The other region never answers. Its membership makes this one record its writes.
+    fn become_region(&mut self) {
+        let region = |name: &str, cluster| NewRegion { name: name.to_owned(), cluster, addresses: Vec::new() };
+        let add = Request::Change(Change::Add { region: region("west", 2), primary: region("east", 1) });
+        self.run(&[vec![COMMAND.to_vec(), add.encode()]]);
+        assert!(self.keyspace.regions().is_some(), "{}", self.replies.escape_ascii());
     }
 
     /// The commands that create the key `:0` of each family, and the surroundings.
@@ -254,18 +314,26 @@ impl State {
             texts.push(format!("XGROUP CREATE stream:0 other{n} $"));
             texts.push(format!("XGROUP CREATECONSUMER stream:0 g1 other{n}"));
         }
+        for n in 0..self.scale.groups {
+            texts.push(format!("XGROUP CREATE stream:0 group{n} $"));
+            texts.push(format!("QADD queue:0 job GROUP group{n}"));
+        }
         texts.iter().map(|text| words(text)).collect()
     }
 
     /// Resets all keys, and creates the surroundings.
-    fn refill(&mut self) {
+    pub(crate) fn refill(&mut self) {
         let mut lines = vec![words("FLUSHALL")];
         lines.extend(self.payloads.keys().map(|key| self.restoring(key)));
         for n in 0..self.scale.others {
             lines.push(words(&format!("SET other{n} x EX 100000")));
             lines.push(words(&format!("SCRIPT LOAD return~{n}")));
         }
+        if self.scale.observer == Observer::Capture {
+            lines.push(words("XCFGSET changes CAPTURE * VALUES MAXLEN 100"));
+        }
         self.run(&lines);
+        assert!(!self.replies.windows(3).any(|bytes| bytes == b"\r\n-"), "{}", self.replies.escape_ascii());
         self.keys = self.keyspace.keys();
     }
 
@@ -278,6 +346,12 @@ impl State {
 
     /// Undoes what a line may have changed in the keys.
     pub(crate) fn reset_after(&mut self, line: &Line) {
+        // A region keeps all effects that the other one has not seen.
+        let retained = self.keyspace.regions().map_or(0, |regions| regions.retained_bytes());
+        if retained > REGION_BYTES_MAX {
+            *self = Self::new(self.scale);
+            return;
+        }
         let keys = std::collections::BTreeSet::from_iter(line[1..].iter().filter(|word| word.len() < 100));
         let lines = Vec::from_iter(keys.into_iter().map(|key| self.restoring(key)));
         self.run(&lines);

@@ -97,6 +97,17 @@ struct State {
     /// The requests that the operator discards from the next entry, and the commands of the indirect ones among them.
     discarded: Vec<Place>,
     discarded_commands: Vec<u8>,
+    /// By shard, the name of the job that this node runs as a cross-shard transaction.
+    jobs: BTreeMap<usize, String>,
+    /// Whether a command outside the log has been slow since the last of those jobs has started.
+    blames_jobs: bool,
+}
+
+impl State {
+    fn describe_jobs(&self) -> Option<String> {
+        let names = Vec::from_iter(self.jobs.values().map(String::as_str)).join(" and ");
+        (!names.is_empty()).then(|| format!("a command outside the log, during the cross-shard {names}"))
+    }
 }
 
 impl ApplyProgress {
@@ -161,6 +172,31 @@ impl ApplyProgress {
     #[must_use]
     pub fn describe(&self) -> Option<String> {
         self.state().running.as_ref().map(|running| running.describe(self.stage.load(Relaxed)))
+    }
+
+    /// Names the job of a shard that this node starts as a cross-shard transaction, or with `None` records its end.
+    pub fn set_cross_shard_job(&self, shard: usize, name: Option<String>) {
+        let mut state = self.state();
+        match name {
+            Some(name) => state.jobs.insert(shard, name),
+            None => state.jobs.remove(&shard),
+        };
+        state.is_record_behind |= std::mem::take(&mut state.blames_jobs);
+    }
+
+    /// Describes what runs outside the log. Only a job would run again after a restart.
+    #[must_use]
+    pub fn describe_outside_log(&self) -> String {
+        self.state().describe_jobs().unwrap_or_else(|| "a command outside the log".to_owned())
+    }
+
+    /// Records the running cross-shard jobs, because a command outside the log is slow and the process may be about to be killed.
+    pub fn record_slow_command(&self) {
+        let mut state = self.state();
+        if !state.jobs.is_empty() && !std::mem::replace(&mut state.blames_jobs, true) {
+            drop(state);
+            self.write(Detail::None);
+        }
     }
 
     /// Updates the lower bound in the file, if the node has made progress.
@@ -288,6 +324,7 @@ impl ApplyProgress {
             Detail::Entry => Some(running.name()),
             Detail::Request => Some(running.describe(self.stage.load(Relaxed))),
         });
+        let running = running.or_else(|| state.describe_jobs().filter(|_| state.blames_jobs));
         let is_exact = detail != Detail::None && (state.has_caught_up || self.earlier.is_exact);
         Record { run: self.run.clone(), applied, is_exact, is_final: false, running }
     }

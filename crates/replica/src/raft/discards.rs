@@ -50,7 +50,7 @@ pub(crate) struct Promise {
 /// The contents of the file, before their checksum.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct Stored {
-    /// See [`Identity::bus_cluster`]. A barrier belongs to one timeline.
+    /// See [`Identity::bus_cluster`]. The timeline on which the file was written.
     bus_cluster: u64,
     barrier: u64,
     promise: Option<Promise>,
@@ -103,7 +103,9 @@ impl Discards {
         {
             stored.barrier = stored.barrier.max(promise.index);
         }
-        if stored.bus_cluster != identity.bus_cluster() {
+        // A later timeline inherits the barrier with the snapshot. After a rewind to before it, its index means another entry.
+        let is_barrier_lost = stored.bus_cluster != identity.bus_cluster() && stored.barrier > covered;
+        if is_barrier_lost {
             stored.barrier = 0;
         }
 
@@ -117,7 +119,11 @@ impl Discards {
             orders.iter().map(|order| order.id.index).chain(stored.promise.map(|promise| promise.index));
         let last_index = indexes.fold(stored.barrier, u64::max).into();
         let state = Mutex::new(State { stored, ..State::default() });
-        Ok(Self { env: env.clone(), path, identity, snapshots, progress, orders, last_index, state })
+        let discards = Self { env: env.clone(), path, identity, snapshots, progress, orders, last_index, state };
+        if is_barrier_lost {
+            discards.store(|_| {})?;
+        }
+        Ok(discards)
     }
 
     /// Whether the replica may have to hold before this entry or a later one. Cheap.
@@ -228,6 +234,12 @@ impl Discards {
     }
 }
 
+/// The last entry from which a stopped node has discarded requests, or 0. `dir` is the directory of the shard's snapshots. Blocks.
+pub(crate) fn stored_barrier(env: &Env, dir: &Path) -> io::Result<u64> {
+    let Stored { barrier, promise, .. } = read(env, &dir.join(FILE))?;
+    Ok(promise.filter(|promise| promise.is_agreed).map_or(barrier, |promise| promise.index))
+}
+
 fn read(env: &Env, path: &Path) -> io::Result<Stored> {
     if env.disk.len(path)?.is_none() {
         return Ok(Stored::default());
@@ -257,25 +269,42 @@ impl RpcServer {
             return Ok(());
         }
 
+        let has_data = !self.identity.is_witness() && !self.host_state.status(&self.raft).is_metadata_only;
+        if has_data {
+            self.report_if_applied(barrier);
+        }
+
         // A replica that has not been handed the entry stops at the barrier, if it ever gets that part of the log.
         let has_reached = self.history.committed().max(self.snapshots.newest_index()) >= barrier;
-        let has_data = !self.identity.is_witness() && !self.host_state.status(&self.raft).is_metadata_only;
         if !(has_reached && has_data) {
             return discards.store(|stored| stored.barrier = stored.barrier.max(barrier));
         }
 
-        let shard = self.shard.0;
-        if discards.progress.has_applied(shard, barrier) && discards.promise().is_none() {
-            self.identity.store_loss(&format!(
-                "the other members have discarded a request of {} without this node, which had applied it. Its client may have got a \
-                 reply, and later replies may have depended on it ({RUNBOOK})",
-                entry_name(shard, barrier)
-            ));
-        }
+        
         let diverged = discards.replace_state(barrier, barrier, Vec::new())?;
         let error = io::Error::other(diverged.to_string());
         let _is_stopping = self.events.send(Event::Diverged(diverged));
         Err(error)
+    }
+
+    /// Reports a loss unless this node knows that it has never applied the entry from which the others have discarded a request.
+    fn report_if_applied(&self, barrier: u64) {
+        let (discards, shard) = (&self.history.discards, self.shard.0);
+        let last = self.log.state(self.shard).last.map_or(0, |(index, _)| index);
+        let has_entry = last.max(self.snapshots.newest_index()) >= barrier;
+        // A crash or a rewind leaves no exact record.
+        let is_unsure = has_entry && discards.progress.was_applied_earlier(shard, barrier).is_none();
+        let applied = match discards.progress.has_applied(shard, barrier) {
+            _ if discards.promise().is_some() => return,
+            true => "had applied",
+            false if is_unsure => "may have applied",
+            false => return,
+        };
+        self.identity.store_loss(&format!(
+            "the other members have discarded a request of {} without this node, which {applied} it. Its client may have got a \
+             reply, and later replies may have depended on it ({RUNBOOK})",
+            entry_name(shard, barrier)
+        ));
     }
 }
 

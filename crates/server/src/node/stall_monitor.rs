@@ -106,6 +106,8 @@ impl StallMonitor {
         let is_due = !busy.is_entry_recorded || (is_same_request && !busy.is_request_recorded);
         if position.is_some() && is_due {
             self.progress.record_slow_entry(is_same_request);
+        } else if position.is_none() {
+            self.progress.record_slow_command();
         }
         (busy.is_entry_recorded, busy.is_request_recorded) = (true, is_same_request);
     }
@@ -117,7 +119,7 @@ impl StallMonitor {
         let is_loading = busy.position.is_none() && self.cluster.consensus().read_age().is_none();
 
         if is_news && !is_loading {
-            let place = self.progress.describe().unwrap_or_else(|| "a command outside the log".to_owned());
+            let place = self.progress.describe().unwrap_or_else(|| self.progress.describe_outside_log());
             let text = format!("this node is stuck at {place}. If that does not end, see {RUNBOOK}");
             tracing::warn!(seconds = busy.since.elapsed().as_secs(), "{text}");
             self.cluster.set_process_warning(WARNING, Some(text));

@@ -27,6 +27,10 @@ pub(super) const STORAGE: &[Parameter] = &[
          They are discarded once all members that have data agree. An ID names one request of one cluster, and has no effect on any \
          other.",
     ),
+    node("run-cross-shard-jobs", Kind::Bool, "yes").doc(
+        "Controls whether this node runs the commands of jobs that need several shards. With `no` on all nodes, such jobs wait, so that you \
+         can remove one that [crashes or stalls the nodes](../operations/runbooks/internal-error.md#a-cross-shard-job-crashes-or-stalls-the-nodes).",
+    ),
     node("scrub-interval", seconds(0, INT_MAX), "86400").doc(
         "Sets how often the node reads its log and its snapshots back from disk, to find and [repair](../operations/repair.md) \
          damage. 0 disables periodic scrubbing.",

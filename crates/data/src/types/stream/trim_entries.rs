@@ -45,6 +45,19 @@ impl TrimPlan {
 }
 
 impl Stream {
+    /// An upper bound of the number of entries in the plan of a trim.
+    #[must_use]
+    pub fn planned_max(&self, trim: &Trim) -> u64 {
+        let count = match trim.to {
+            TrimTo::Len(max) => self.len.saturating_sub(max),
+            TrimTo::MinId(min) => {
+                let whole = self.nodes().take_while(|node| node.last() < min).count();
+                self.nodes().take(whole + 1).map(|node| node.len() as u64).sum()
+            }
+        };
+        if trim.limit > 0 { count.min(trim.limit) } else { count }
+    }
+
     /// Finds the entries that a trim removes. `trim.approximate` has no effect; `trim.limit` has.
     #[must_use]
     pub fn plan_trim(&self, trim: &Trim, removable: Removable) -> TrimPlan {

@@ -19,13 +19,13 @@ use crate::state::request_limits::Limits;
 const PARSED_BYTES_PER_STEP: u64 = 2;
 
 /// The charge of a command before it runs. The reply gets its steps.
-#[inline]
+#[inline(always)]
 fn estimate(inputs: &Inputs<'_>, reply: &mut Reply<'_>) -> Charge {
     let cost = inputs.command.cost;
     let mut charge = cost.of_arguments(inputs.args);
     reply.begin_work(charge.steps);
 
-    if matches!(cost.kind, CostKind::Estimated(_) | CostKind::Metered) {
+    if cost.has_estimate() {
         charge = add_estimate(charge, inputs, reply);
     }
     charge
@@ -56,7 +56,7 @@ pub(super) struct Before {
 
 impl Keyspace {
     /// Charges a command of a log entry before it runs. An error means that it must not run.
-    #[inline]
+    #[inline(always)]
     pub(super) fn charge_command(
         &mut self,
         command: &Command,
@@ -102,8 +102,17 @@ impl ReadCtx<'_> {
     }
 
     /// Refuses a read that no budget has been charged for, if it exceeds a limit by itself.
-    #[inline]
+    #[inline(always)]
     pub(super) fn check_limits(&self, command: &Command, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+        if command.cost.has_estimate() {
+            return self.check_estimate(command, reply);
+        }
+        reply.begin_work(command.cost.argument_steps(self.args));
+        Ok(())
+    }
+
+    #[inline(never)]
+    fn check_estimate(&self, command: &Command, reply: &mut Reply<'_>) -> Result<(), CommandError> {
         let charge = estimate(&self.inputs(command), reply);
         if !matches!(command.cost.kind, CostKind::Estimated(_)) {
             return Ok(());

@@ -316,7 +316,8 @@ impl<'a> Reply<'a> {
 
     /// `+OK`
     pub fn ok(&mut self) {
-        self.simple("OK");
+        self.account(Element::Simple, b"OK");
+        self.write(|w| w.ok());
     }
 
     /// An error.

@@ -64,6 +64,17 @@ impl Cost {
         Self { argument_steps, argument_bytes, ..self }
     }
 
+    /// Whether the charge before the command runs is more than that for its arguments.
+    #[inline]
+    pub(crate) fn has_estimate(self) -> bool {
+        matches!(self.kind, CostKind::Estimated(_) | CostKind::Metered)
+    }
+
+    #[inline]
+    pub(crate) fn argument_steps(self, args: &[&[u8]]) -> u64 {
+        args.len() as u64 * u64::from(self.argument_steps)
+    }
+
     /// The charge for the arguments alone.
     #[inline]
     pub(crate) fn of_arguments(self, args: &[&[u8]]) -> Charge {
@@ -72,7 +83,7 @@ impl Cost {
             0 => 0,
             overhead => count * u64::from(overhead) + total_len(args),
         };
-        Charge { steps: count * u64::from(self.argument_steps), stored, temporary: 0 }
+        Charge { steps: self.argument_steps(args), stored, temporary: 0 }
     }
 }
 

@@ -261,6 +261,7 @@ pub(crate) fn xadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         |first: &StreamId| args.id == RequestedId::Next && old.is_none_or(|stream| stream.last_id() < *first);
     let wanted = ctx.keyspace.first_stream_id(key).filter(is_next).map_or(args.id, RequestedId::Exactly);
     let id = new_id(old, wanted, now_ms, pairs)?;
+    check_room_for_plan(ctx, args.trim.as_ref(), args.mode)?;
     reply.set_scanned(trim_steps(old, args.mode, EXAMINED_MAX));
     let mut add = |stream: &mut Stream| {
         stream.append(id, pairs, &rules);
@@ -269,20 +270,21 @@ pub(crate) fn xadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         }
         let removed = args.trim.map_or(0, |trim| trim_now(stream, &trim, args.mode, EXAMINED_MAX, level));
         reply.set_scanned(reply.scanned() + removed_steps(stream, args.mode, removed));
-        stream.apply_retention(now_ms) || removed > 0
+        (removed, stream.apply_retention(now_ms))
     };
     // The type is checked already, so skip the extra lookup of `modify_stream`.
-    let is_trimmed = match ctx.modify(key).map(Value::as_stream_mut).transpose()? {
+    let (removed, has_expired) = match ctx.modify(key).map(Value::as_stream_mut).transpose()? {
         Some(stream) => add(stream),
         None => {
             let mut stream = Stream::new();
-            let is_trimmed = add(&mut stream);
+            let trimmed = add(&mut stream);
             ctx.set(key, stream, Expiry::Clear);
-            is_trimmed
+            trimmed
         }
     };
+    note_plan(ctx, args.mode, removed);
     ctx.notify(NotifyFlags::STREAM, "xadd", key);
-    if is_trimmed {
+    if removed > 0 || has_expired {
         ctx.notify(NotifyFlags::STREAM, "xtrim", key);
     }
     reply_id(reply, id);
@@ -364,6 +366,7 @@ pub(crate) fn xtrim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, level) = (ctx.arg(1), ctx.keyspace.level());
     let args = TrimArgs::parse(ctx.args, false, &ctx.rules(), level)?;
     let (trim, mode) = (args.trim.ok_or(CommandError::SYNTAX)?, args.mode);
+    check_room_for_plan(ctx, Some(&trim), mode)?;
     reply.set_scanned(trim_steps(ctx.get_stream(key)?, mode, u64::MAX));
     let would_trim = ctx.get_stream(key)?.is_some_and(|stream| match removable(mode, u64::MAX, level) {
         Some(removable) => !stream.plan_trim(&trim, removable).is_empty(),
@@ -377,6 +380,7 @@ pub(crate) fn xtrim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if gone > 0 {
         let of_removed = ctx.get_stream(key)?.map_or(0, |stream| removed_steps(stream, mode, gone));
         reply.set_scanned(reply.scanned() + of_removed);
+        note_plan(ctx, mode, gone);
         ctx.notify(NotifyFlags::STREAM, "xtrim", key);
     }
     reply.count(gone as usize);
@@ -507,6 +511,26 @@ fn check_setid(stream: &Stream, id: StreamId, entries_added: Option<u64>) -> Out
 
 /// The work of looking up one ID in one consumer group.
 const GROUP_STEPS: u64 = 3 * LOOKUP_STEPS;
+
+/// The memory of one entry in the plan of an ACKED or a DELREF trim.
+const PLANNED_ENTRY_BYTES: u64 = 64;
+
+/// Refuses an ACKED or a DELREF trim if the host has no room for the list of the entries that it removes.
+fn check_room_for_plan(ctx: &WriteCtx<'_>, trim: Option<&Trim>, mode: Option<Mode>) -> Outcome {
+    let (Some(trim), Some(Mode::Acked | Mode::DelRef)) = (trim, mode) else { return Ok(()) };
+    let Some(stream) = ctx.get_stream(ctx.arg(1))? else { return Ok(()) };
+    let has_room = |entries: u64| ctx.keyspace.budget.host_has_room(entries * PLANNED_ENTRY_BYTES);
+    if has_room(stream.len() as u64) || has_room(stream.planned_max(trim)) {
+        return Ok(());
+    }
+    Err(CommandError::REQUEST_MEMORY)
+}
+
+fn note_plan(ctx: &mut WriteCtx<'_>, mode: Option<Mode>, removed: u64) {
+    if matches!(mode, Some(Mode::Acked | Mode::DelRef)) {
+        ctx.keyspace.budget.note_temporary(removed * PLANNED_ENTRY_BYTES);
+    }
+}
 
 /// The work of asking the groups about the entries that a trim has removed. Their XADD has not paid for that.
 fn removed_steps(stream: &Stream, mode: Option<Mode>, removed: u64) -> u64 {

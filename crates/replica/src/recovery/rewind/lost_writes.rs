@@ -16,7 +16,8 @@ use super::command_file::CommandFile;
 use super::sequences::{Admission, Sequences};
 use crate::codec::EntryKind;
 use crate::dropped::DroppedData;
-use crate::recovery::data_directory::snapshot_files;
+use crate::raft::discards::stored_barrier;
+use crate::recovery::data_directory::{snapshot_dir, snapshot_files};
 use crate::recovery::unsafe_recovery::SHARD;
 use crate::snapshot::load::load;
 use crate::snapshot::{Reader, SnapshotFile};
@@ -54,6 +55,11 @@ impl<'a> History<'a> {
             // The node has not acknowledged a torn write.
             let last = log.state(SHARD).last;
             history.entries.retain(|entry| last.is_some_and(|(last, _)| entry.index <= last));
+        }
+        // The node may have ended before it purged an entry with a discarded request, which must not run here either.
+        let barrier = stored_barrier(env, &snapshot_dir(dir, SHARD))?;
+        if barrier > 0 && history.snapshots.iter().any(|(last, _)| last.0 >= barrier) {
+            history.entries.retain(|entry| entry.index != barrier);
         }
         Ok(history)
     }
