@@ -113,12 +113,14 @@ def send_and_drain(node, lines):
             pass
 
 
-def fill(node):
+def fill(node, is_captured):
     with node.connect(timeout=600) as c:
         c.call("FLUSHALL", "SYNC")
         eventually(lambda: c.call("SET", "transactions", 0), "the memory is free again", timeout=120)
         for group, (count, call) in VALUES.items():
             c.pipeline([("EVAL", f"for i = 1, {count} do redis.call({call}) end", 1, f"{group}{n}") for n in (1, 2)])
+        if is_captured:
+            c.pipeline([("XCFGSET", "changes", "CAPTURE", "*", "VALUES")])
 
 
 @pytest.mark.extended
@@ -135,7 +137,7 @@ def test_a_node_survives_extreme_requests_and_starts_again(make_cluster, tmp_pat
         rng = random.Random(seed)
         for n in range(REQUESTS_PER_START):
             if n % 30 == 0:
-                fill(node)
+                fill(node, is_captured=n % 90 == 60)
             lines = request(table, rng)
             send_and_drain(node, lines)
             summary = [[str(word)[:40] for word in line[:12]] for line in lines[:2]]

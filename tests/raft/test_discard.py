@@ -1,5 +1,6 @@
 """The operator discards a request that crashes or stalls the nodes, and makes every mistake on the way. The runbook has its own test."""
 
+import shutil
 import time
 
 import pytest
@@ -10,6 +11,7 @@ from injection import require_bug
 from load import Load
 from resp_client import as_map, encode
 from test_health import http
+from transfer import addr
 from two_regions import confirmed, order
 
 CRASHES = "EntryCrashesProcess"
@@ -164,6 +166,23 @@ def test_new_members_and_backups_do_not_replay_the_request(make_cluster, tmp_pat
     assert code == 0, text
     restored.add(join=False)
     assert_serving(restored, bad=None, after=b"kept")
+
+
+def test_a_restore_from_a_directory_that_still_has_the_entry_does_not_replay_the_request(make_cluster, tmp_path):
+    cluster = start(make_cluster, CRASHES, settings=["shards=1"])
+    (node,) = cluster.nodes
+    request = crash(cluster, ["SET", "bad", FATAL])
+    copy = shutil.copytree(node.folder, tmp_path / "copy")
+    restart([node], request)
+    wait_logged([node], "has discarded request")
+    node.terminate()
+
+    # This is the directory of a node that has ended between its snapshot and the purge of its log.
+    shutil.copytree(node.folder / "snapshots", copy / "snapshots", dirs_exist_ok=True)
+    target = make_cluster().start(1).nodes[0]
+    code, text = run("restore", copy, "--into", addr(target), "--match", "*")
+    assert code == 0, text
+    assert target.call("KEYS", "*") == [b"before"]
 
 
 @pytest.mark.extended
@@ -350,9 +369,11 @@ def test_a_former_primary_reports_a_request_that_the_standby_has_discarded(make_
     cluster = make_cluster(["shard-logs=shared"])
     complaints = cluster.complaints
     cluster.complaints = lambda: [text for text in complaints() if "an injected crash" not in text]
-    east = cluster.add("--region", "east").wait_answers()
+    east = cluster.add("--region", "east")
+    east.wait_answers()
     cluster.environment = {"QUORATE_INJECT_BUG": CRASHES}
-    west = cluster.add("--region", "west").wait_answers()
+    west = cluster.add("--region", "west")
+    west.wait_answers()
     require_bug(west)
     confirmed(east, "SET", "before", "kept")
     assert east.call("SET", "bad", FATAL) == "OK"

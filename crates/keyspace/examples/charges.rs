@@ -27,8 +27,7 @@ const LOOP_STEPS: u64 = 2_000_000;
 const LOOP: &str = "EVAL local~call=redis.pcall~while~true~do~call(unpack(ARGV))~end 0";
 
 /// Its first argument is the number of words of the first command.
-const PAIR_LOOP: &str =
-    "EVAL local~call,n=redis.pcall,ARGV[1]+1~while~true~do~call(unpack(ARGV,2,n))~call(unpack(ARGV,n+1))~end 0";
+const PAIR_LOOP: &str = "EVAL local~call,n=redis.pcall,ARGV[1]+1~while~true~do~call(unpack(ARGV,2,n))~call(unpack(ARGV,n+1))~end 0";
 
 /// Applies an entry. Callgrind finds this function by its name.
 #[inline(never)]
@@ -81,9 +80,7 @@ fn run_pairs(state: &mut State, filter: &str, scale: Scale) {
 fn run(mode: &str, filter: &str, scale: Scale) {
     let mut state = State::new(scale);
     if mode == "loops" {
-        state.run_text(&format!(
-            "\0directory.set config.script-steps-max {LOOP_STEPS} debug.disable-deny-scripts 1"
-        ));
+        state.configure(format!("config.script-steps-max {LOOP_STEPS} debug.disable-deny-scripts 1"));
         run_pairs(&mut state, filter, scale);
     }
     let is_selected = |command: &&Command| match filter.strip_prefix('=') {

@@ -348,10 +348,12 @@ fn a_script_that_has_used_its_memory_records_changes_without_values() {
 fn a_region_refuses_a_command_whose_effects_do_not_fit() {
     let mut pair = region(&[("request-memory-max", 8 * MB)]);
     assert_eq!(pair.run("SETBIT a 24000000 1"), "0");
-    for _ in 0..5 {
+    for _ in 0..7 {
         pair.run("EVAL for~i=1,10000~do~redis.call('ZADD','z',i,redis.call('ZCARD','z'))~end 0");
     }
-    for text in ["BITOP NOT b a", "COPY a b", "RENAME a b", "MOVE a 1", "ZREMRANGEBYRANK z 1 -1", "ZPOPMIN z 50000"] {
+    for text in
+        ["BITOP NOT b a", "COPY a b", "RENAME a b", "MOVE a 1", "ZREMRANGEBYRANK z 1 -1", "ZPOPMIN z 70000"]
+    {
         assert_eq!(pair.run(text), NO_MEMORY, "{text}");
         assert!(pair.run(&format!("SET first 1; {text}")).starts_with(DISCARDED), "{text}");
     }
@@ -363,7 +365,10 @@ fn a_region_refuses_a_command_whose_effects_do_not_fit() {
 #[test]
 fn a_region_does_not_add_up_the_values_that_a_script_replaces() {
     let mut pair = region(&[("request-memory-max", 48 * MB)]);
-    assert_eq!(pair.run("EVAL for~i=1,1000~do~redis.call('SET','k',string.rep('x',1e5))~end~return~1 0"), "1");
+    assert_eq!(
+        pair.run("EVAL for~i=1,1000~do~redis.call('SET','k',string.rep('x',1e5))~end~return~1 0"),
+        "1"
+    );
 }
 
 #[test]
@@ -383,4 +388,16 @@ fn repeated_swaps_are_undone() {
     let swaps = "SWAPDB 0 1; SET b 1; SWAPDB 1 2; SWAPDB 0 2; DEL a; SWAPDB 0 1";
     assert!(pair.run(&format!("{swaps}; SETBIT k 80000000 1")).starts_with(DISCARDED));
     assert_eq!(pair.run("DEBUG DIGEST"), before);
+}
+
+#[test]
+fn a_script_does_not_get_a_reply_whose_elements_do_not_fit_into_the_host() {
+    let mut pair = Pair::new(&[]);
+    pair.measure_memory(256 * MB);
+    pair.run("SADD s x");
+    let mut sample = |count: u32| pair.run(&format!("EVAL return~#redis.call('SRANDMEMBER','s',-{count}) 0"));
+
+    assert_eq!(sample(200_000), "200000");
+    let reply = sample(1_100_000);
+    assert!(reply.starts_with("-ERR the reply is too large for a script"), "{reply}");
 }

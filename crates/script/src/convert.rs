@@ -2,7 +2,7 @@
 
 use mlua::{Error, Lua, Table, Value};
 use quorate_data::number::parse_i64;
-use quorate_resp::{Value as Resp, ValueDecoder, ValueLimits};
+use quorate_resp::{Value as Resp, ValueDecoder, ValueError, ValueLimits};
 
 /// Creates an error table, as `redis.pcall` and `redis.error_reply` return it.
 pub(super) fn error_table(lua: &Lua, text: &str) -> mlua::Result<Table> {
@@ -19,14 +19,25 @@ pub(super) fn to_lua(lua: &Lua, reply: &[u8], resp3: bool) -> mlua::Result<Resul
     if matches!(reply, b"$-1\r\n" | b"*-1\r\n" | b"_\r\n") {
         return Ok(Ok(null(resp3)));
     }
-    let mut decoder = ValueDecoder::new(ValueLimits::default());
-    decoder.feed(reply);
-    match decoder.next() {
+    match decode(reply) {
         Ok(Some(Resp::Error(text))) => Ok(Err(text)),
         Ok(Some(reply)) => value_to_lua(lua, &reply, resp3).map(Ok),
         // The reply is incomplete, exceeds a limit of the decoder, or is a placeholder.
         Ok(None) | Err(_) => Ok(Err("ERR the reply is too large for a script".to_owned())),
     }
+}
+
+/// Decodes a reply in parts, so that the decoder never holds a second copy of it.
+fn decode(reply: &[u8]) -> Result<Option<Resp>, ValueError> {
+    const PART_BYTES: usize = 1 << 20;
+    let mut decoder = ValueDecoder::new(ValueLimits::default());
+    for part in reply.chunks(PART_BYTES) {
+        decoder.feed(part);
+        if let Some(value) = decoder.next()? {
+            return Ok(Some(value));
+        }
+    }
+    Ok(None)
 }
 
 /// The fast path for a short integer reply.

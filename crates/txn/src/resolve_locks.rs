@@ -162,7 +162,7 @@ async fn run_job_commands(node: Rc<Gateway>, shard: usize) {
         let mut batch = BatchBuilder::new();
         batch.command_by(NODE_USER, db, &line.iter().map(Vec::as_slice).collect::<Vec<_>>());
         let Some(client) = node.host().map(|host| host.internal_client()) else { return };
-        
+
         // The line is `\0call queue number ...`.
         let queue = line[1][..line[1].len().min(QUEUE_NAME_BYTES_MAX)].escape_ascii();
         progress.set_cross_shard_job(shard, Some(format!("job of queue \"{queue}\" in database {db}")));

@@ -228,6 +228,7 @@ types:
   request-steps-max: other
   requirepass: secret
   role: other
+  run-cross-shard-jobs: yes-no
   sanitize-dump-payload: yes-no
   save: other
   script-memory-max: other

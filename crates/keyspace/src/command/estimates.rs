@@ -273,7 +273,8 @@ const WATCH_VERSIONS_STEPS: u64 = 8000;
 
 /// The work of a flush apart from freeing the keys, for which their commands have paid. It wakes all blocked clients.
 pub(crate) fn flush_steps(keyspace: &Keyspace, databases: Range<usize>) -> u64 {
-    let of_database = |db: usize| if keyspace.databases[db].table.is_empty() { 0 } else { WATCH_VERSIONS_STEPS };
+    let of_database =
+        |db: usize| if keyspace.databases[db].table.is_empty() { 0 } else { WATCH_VERSIONS_STEPS };
     databases.map(|db| SORT_STEPS + of_database(db)).sum::<u64>() + keyspace.blocked.len() as u64 * SORT_STEPS
 }
 

@@ -17,11 +17,15 @@ use crate::state::regions::recorder::EffectMemory;
 pub(crate) const EFFECT_COPIES: u64 = 3;
 /// One step derives and copies effects that take this much memory.
 const BYTES_PER_STEP: u64 = 8;
+/// The work of comparing the old and the new form of a stream or a queue, apart from their differences.
+const COMPARISON_STEPS: u64 = 1000;
 
 /// What recording the effects of a command has changed.
 #[derive(Default)]
 pub(super) struct Recorded {
     added: EffectMemory,
+    /// The streams and queues that it has changed.
+    pub(super) compared: u64,
     /// The memory of the earlier effects that it has superseded.
     pub(super) freed: u64,
 }
@@ -36,18 +40,35 @@ impl Recorded {
     }
 }
 
+/// Whether a value consists of several collections. Its size is counted, and its changes are found by a comparison.
+pub(super) fn is_nested(value: &Value) -> bool {
+    matches!(value, Value::Stream(_) | Value::Queue(_))
+}
+
+/// The bytes of a value, and the work of counting them.
+fn measure(value: &Value) -> (u64, u64) {
+    let size = value.size();
+    (size.bytes, if is_nested(value) { size.memory / BYTES_PER_STEP } else { 0 })
+}
+
 impl WriteCtx<'_> {
     pub(super) fn charge_effects(&mut self, recorded: Recorded) {
         self.keyspace.charge_retained(recorded.added.total());
         self.keyspace.budget.refund_retained(recorded.freed);
+        self.add_recording_steps(
+            recorded.added.total() / BYTES_PER_STEP + recorded.compared * COMPARISON_STEPS,
+        );
+    }
+
+    fn add_recording_steps(&mut self, steps: u64) {
         if let Some(regions) = &mut self.keyspace.observers.regions {
-            regions.recorder.steps = recorded.added.total() / BYTES_PER_STEP;
+            regions.recorder.steps += steps;
         }
     }
 
     /// Refuses a command if the host has no room for the effects with its arguments and with the values that it builds or moves.
     pub(super) fn check_room_for_values(
-        &self,
+        &mut self,
         command: &'static Command,
         translation: Region,
     ) -> Result<(), CommandError> {
@@ -55,19 +76,23 @@ impl WriteCtx<'_> {
             return Ok(());
         }
         let inputs = Inputs { keyspace: self.keyspace, command, db: self.db(), args: self.args };
-        let first_value = || self.args.get(1).and_then(|key| inputs.get(key));
-        let value_bytes = match command.cost.kind {
-            _ if command.effects.lost == Repeat::Rename => first_value().map_or(0, |value| value.size().bytes),
-            _ if command.effects.change == Change::ConfigureStream => {
-                first_value().map_or(0, |value| value.size().bytes)
-            }
-            CostKind::Estimated(estimator) => estimator(&inputs).stored,
-            _ => 0,
+        // The effect of a JSON command may have the text or the digest of any part of its document.
+        let may_send_first_value = command.effects.lost == Repeat::Rename
+            || command.effects.change == Change::ConfigureStream
+            || matches!(translation, Region::Json(_));
+        let (value_bytes, steps) = match command.cost.kind {
+            _ if may_send_first_value => inputs.get(self.args[1]).map_or((0, 0), measure),
+            CostKind::Estimated(estimator) => (estimator(&inputs).stored, 0),
+            _ => (0, 0),
         };
+        self.add_recording_steps(steps);
 
         // Such an effect is short, but folding it builds the value a second time.
         let copies = if translation.follows_from_arguments() { 1 } else { EFFECT_COPIES };
-        self.check_room(value_bytes.saturating_mul(copies).saturating_add(EFFECT_COPIES * total_len(self.args)))
+        let bytes = value_bytes.saturating_mul(copies).saturating_add(EFFECT_COPIES * total_len(self.args));
+        self.check_room(bytes)?;
+        self.keyspace.budget.note_temporary(bytes);
+        Ok(())
     }
 
     /// In a region, refuses to remove `count` elements of a key if the host has no room for an effect that names each.

@@ -3,7 +3,7 @@
 use quorate_data::error::CommandError;
 use smallvec::SmallVec;
 
-use super::charges::Recorded;
+use super::charges::{Recorded, is_nested};
 use super::translate::Cause;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::routing::keys_of;
@@ -258,6 +258,7 @@ impl Keyspace {
         let moved = cause.moved_members(recorder.touched.iter().map(|key| (key, record_of(key))), rules);
         for mut key in recorder.touched.drain(..) {
             let mut effects = SmallVec::new();
+            recorded.compared += u64::from(record_of(&key).is_some_and(|record| is_nested(&record.value)));
             let is_shared = regions.placement.is_shared(key.key.as_bytes());
             cause.translate(
                 &key,
@@ -273,13 +274,15 @@ impl Keyspace {
             }
             recorder.transaction.0 += effects.len();
             recorder.transaction.1 |= matches!(cause.translation, Region::Json(_));
-            
-            let is_staged =
-                self.observers.undo.is_some() && !recorder.staged_keys.insert((key.db, key.key.as_bytes().into()));
+
+            let is_staged = self.observers.undo.is_some()
+                && !recorder.staged_keys.insert((key.db, key.key.as_bytes().into()));
             if is_staged {
                 key.value = None;
             }
-            recorded.add_key(key.key.as_bytes(), &effects, || !is_staged && !regions.live.keys.contains(key.id()));
+            recorded.add_key(key.key.as_bytes(), &effects, || {
+                !is_staged && !regions.live.keys.contains(key.id())
+            });
             recorder.staged.push((key, effects));
         }
         recorder.scratch.clear();

@@ -246,7 +246,8 @@ impl Budget {
     pub(crate) fn host_has_room(&self, bytes: u64) -> bool {
         let host_bytes = self.limits.host_bytes;
         // `stored` is only an upper bound, so it never takes all the room.
-        self.enforcement != Enforcement::Enforced || bytes <= host_bytes - self.request.stored.min(host_bytes / 2)
+        self.enforcement != Enforcement::Enforced
+            || bytes <= host_bytes - self.request.stored.min(host_bytes / 2)
     }
 
     /// Whether work that cannot be refused has taken the request far beyond a limit. Optional parts of it are then left out.

@@ -451,7 +451,12 @@ impl Keyspace {
         }
     }
 
-    fn flush_capture<'a>(&mut self, capture: &Capture, pending: &'a [PendingChange], values: &mut Values<'a>) {
+    fn flush_capture<'a>(
+        &mut self,
+        capture: &Capture,
+        pending: &'a [PendingChange],
+        values: &mut Values<'a>,
+    ) {
         let (db, key, is_workspace) = (capture.db, &*capture.key, self.access_set.is_some());
         // The stream may arrive later than the setting, and its home ends the capture.
         if self.level().follows_merge_rules && !self.is_home_of(key) {
@@ -471,7 +476,7 @@ impl Keyspace {
             }
         }
         let superseded = self.superseded_changes(capture, pending);
-        
+
         for (at, change) in pending.iter().enumerate() {
             let is_other = change.key.as_ref().is_some_and(|key| !capture.matches(change.db, key));
             if is_other || superseded.contains(&at) {
@@ -500,7 +505,8 @@ impl Keyspace {
         let mut is_superseded = |change: &'_ PendingChange| {
             let Some(key) = change.key.clone().filter(|_| change.is_for_origin) else { return false };
             let record = self.live(change.db, self.settings.rules.hash(&key), &key);
-            record.is_some_and(|record| matches!(record.value, Value::String(_))) && !later.insert((change.db, key))
+            record.is_some_and(|record| matches!(record.value, Value::String(_)))
+                && !later.insert((change.db, key))
         };
         (0..pending.len()).rev().filter(|at| is_superseded(&pending[*at])).collect()
     }

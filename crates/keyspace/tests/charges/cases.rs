@@ -42,8 +42,15 @@ enum Observer {
     Region,
 }
 
-const SMALL: Scale =
-    Scale { name: "small", elements: 300, element_bytes: 40, arguments: 10, others: 100, groups: 0, observer: Observer::None };
+const SMALL: Scale = Scale {
+    name: "small",
+    elements: 300,
+    element_bytes: 40,
+    arguments: 10,
+    others: 100,
+    groups: 0,
+    observer: Observer::None,
+};
 
 pub(crate) const SCALES: [Scale; 8] = [
     SMALL,
@@ -53,7 +60,7 @@ pub(crate) const SCALES: [Scale; 8] = [
     Scale { name: "surroundings", others: 1000, ..SMALL },
     Scale { name: "groups", groups: 3000, ..SMALL },
     Scale { name: "capture", elements: 1000, observer: Observer::Capture, ..SMALL },
-    Scale { name: "region", elements: 3000, observer: Observer::Region, ..SMALL },
+    Scale { name: "region", elements: 3000, groups: 300, observer: Observer::Region, ..SMALL },
 ];
 
 /// Lines that random arguments rarely find. `{n}` is the number of elements, `{far}` is 10,000 times that, and `{doc}` is a document of
@@ -205,6 +212,10 @@ pub(crate) const ALTERNATING: &[[&str; 2]] = &[
     ["HINCRBY hash:0 m1 1", "HINCRBY hash:1 m1 1"],
     ["XADD stream:0 * f v", "XTRIM stream:0 MAXLEN 100 DELREF"],
     ["XADD stream:0 * f v", "XTRIM stream:0 MAXLEN 100 ACKED"],
+    ["XADD stream:0 * f v", "XTRIM stream:0 MAXLEN 1"],
+    ["XSETID stream:0 9-0", "XSETID stream:0 8-0"],
+    ["XCFGSET stream:0 CAPTURE x", "XCFGSET stream:0 CAPTURE "],
+    ["RENAMENX stream:0 stream:1", "RENAMENX queue:0 stream:1"],
     ["XGROUP CREATE stream:0 new 0", "XGROUP DESTROY stream:0 new"],
     ["XAUTOCLAIM stream:0 g1 c2 0 0 COUNT 10000", "XAUTOCLAIM stream:0 g1 c1 0 0 COUNT 10000"],
     ["HEXPIRE hash:0 1000 FIELDS 1 m1", "HPERSIST hash:0 FIELDS 1 m1"],
@@ -216,12 +227,16 @@ pub(crate) fn commands() -> impl Iterator<Item = &'static Command> {
     all.filter(|command| !matches!(command.handler, Handler::Session | Handler::Container))
 }
 
-/// The replies of an entry.
-struct Replies<'a>(&'a mut Vec<u8>);
+/// The replies of an entry, and what is called between its commands and after the last one.
+struct Replies<'a>(&'a mut Vec<u8>, &'a mut dyn FnMut());
 
 impl Host for Replies<'_> {
     fn reply(&mut self, _: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
         run(&mut Reply::new(self.0, Protocol::Resp2));
+    }
+
+    fn before(&mut self, _: usize, _: &Keyspace) {
+        (self.1)();
     }
 }
 
@@ -234,13 +249,21 @@ pub(crate) struct State {
     /// The DUMP payload of each key that commands name.
     payloads: BTreeMap<Vec<u8>, Vec<u8>>,
     keys: usize,
+    /// The names and values that [`Self::configure`] has set.
+    settings: Vec<String>,
 }
 
 impl State {
     pub(crate) fn new(scale: Scale) -> Self {
         let replies = Vec::with_capacity(64 << 20);
-        let mut state =
-            Self { keyspace: Keyspace::new(16), replies, scale, payloads: BTreeMap::new(), keys: 0 };
+        let mut state = Self {
+            keyspace: Keyspace::new(16),
+            replies,
+            scale,
+            payloads: BTreeMap::new(),
+            keys: 0,
+            settings: Vec::new(),
+        };
         state.run_text("\0bootstrap 0123456789abcdef 0123456789abcdef");
         let lines = state.filling();
         state.run(&lines);
@@ -262,9 +285,16 @@ impl State {
         state
     }
 
+    /// Changes a replicated setting, also for the keyspace that [`Self::reset_after`] may create.
+    pub(crate) fn configure(&mut self, setting: String) {
+        self.run_text(&format!("\0directory.set {setting}"));
+        self.settings.push(setting);
+    }
+
     /// The other region never answers. Its membership makes this one record its writes.
     fn become_region(&mut self) {
-        let region = |name: &str, cluster| NewRegion { name: name.to_owned(), cluster, addresses: Vec::new() };
+        let region =
+            |name: &str, cluster| NewRegion { name: name.to_owned(), cluster, addresses: Vec::new() };
         let add = Request::Change(Change::Add { region: region("west", 2), primary: region("east", 1) });
         self.run(&[vec![COMMAND.to_vec(), add.encode()]]);
         assert!(self.keyspace.regions().is_some(), "{}", self.replies.escape_ascii());
@@ -349,8 +379,9 @@ impl State {
         // A region keeps all effects that the other one has not seen.
         let retained = self.keyspace.regions().map_or(0, |regions| regions.retained_bytes());
         if retained > REGION_BYTES_MAX {
+            let settings = std::mem::take(&mut self.settings);
             *self = Self::new(self.scale);
-            return;
+            return settings.into_iter().for_each(|setting| self.configure(setting));
         }
         let keys = std::collections::BTreeSet::from_iter(line[1..].iter().filter(|word| word.len() < 100));
         let lines = Vec::from_iter(keys.into_iter().map(|key| self.restoring(key)));
@@ -386,9 +417,14 @@ impl State {
 
     /// Applies an entry, and returns whether it has changed anything.
     pub(crate) fn apply(&mut self, payload: &[u8]) -> bool {
+        self.apply_with(payload, &mut || {})
+    }
+
+    /// The same, with a call between the commands and after the last one.
+    pub(crate) fn apply_with(&mut self, payload: &[u8], between: &mut dyn FnMut()) -> bool {
         self.replies.clear();
-        let applied =
-            self.keyspace.apply(self.keyspace.index() + 1, 1, payload, &mut Replies(&mut self.replies));
+        let host = &mut Replies(&mut self.replies, between);
+        let applied = self.keyspace.apply(self.keyspace.index() + 1, 1, payload, host);
         assert_eq!(applied.outcome, Outcome::Applied);
         applied.changed
     }

@@ -119,7 +119,8 @@ impl Discards {
             orders.iter().map(|order| order.id.index).chain(stored.promise.map(|promise| promise.index));
         let last_index = indexes.fold(stored.barrier, u64::max).into();
         let state = Mutex::new(State { stored, ..State::default() });
-        let discards = Self { env: env.clone(), path, identity, snapshots, progress, orders, last_index, state };
+        let discards =
+            Self { env: env.clone(), path, identity, snapshots, progress, orders, last_index, state };
         if is_barrier_lost {
             discards.store(|_| {})?;
         }
@@ -234,10 +235,16 @@ impl Discards {
     }
 }
 
-/// The last entry from which a stopped node has discarded requests, or 0. `dir` is the directory of the shard's snapshots. Blocks.
-pub(crate) fn stored_barrier(env: &Env, dir: &Path) -> io::Result<u64> {
+/// The last entry from which a stopped node has discarded requests, if a snapshot covers it. `dir` is the directory of the shard's
+/// snapshots, and `snapshots` are their last indexes. Blocks.
+pub(crate) fn covered_barrier(
+    env: &Env,
+    dir: &Path,
+    mut snapshots: impl Iterator<Item = u64>,
+) -> io::Result<Option<u64>> {
     let Stored { barrier, promise, .. } = read(env, &dir.join(FILE))?;
-    Ok(promise.filter(|promise| promise.is_agreed).map_or(barrier, |promise| promise.index))
+    let barrier = promise.filter(|promise| promise.is_agreed).map_or(barrier, |promise| promise.index);
+    Ok((barrier > 0 && snapshots.any(|last| last >= barrier)).then_some(barrier))
 }
 
 fn read(env: &Env, path: &Path) -> io::Result<Stored> {
@@ -280,7 +287,6 @@ impl RpcServer {
             return discards.store(|stored| stored.barrier = stored.barrier.max(barrier));
         }
 
-        
         let diverged = discards.replace_state(barrier, barrier, Vec::new())?;
         let error = io::Error::other(diverged.to_string());
         let _is_stopping = self.events.send(Event::Diverged(diverged));

@@ -12,7 +12,9 @@ use rustix::process::{Resource, getrlimit};
 
 /// The default of `queue-memory-limit`, the memory for commands and replies in flight. It follows `host-memory`, unless that is 0.
 pub(crate) fn default_queue_memory(configured_host_memory: u64) -> usize {
-    share_for_queues(Some(configured_host_memory).filter(|bytes| *bytes > 0).or_else(host_memory).unwrap_or(0))
+    share_for_queues(
+        Some(configured_host_memory).filter(|bytes| *bytes > 0).or_else(host_memory).unwrap_or(0),
+    )
 }
 
 /// The default of `host-memory`.

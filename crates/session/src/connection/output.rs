@@ -101,8 +101,9 @@ impl Output {
 
     /// Whether the budget allows `waiting` bytes of output that end with a push of `push_bytes`.
     pub(super) fn accept_push(&self, waiting: usize, push_bytes: usize) -> bool {
-        // The budget admits any amount for a lone client, so that one large message passes. That must not cover a growing backlog.
-        let is_backlog_small = waiting - push_bytes <= self.budget.limit();
+        // The budget admits any amount for a lone client, so that one large message passes. That must not cover a growing backlog,
+        // whose buffer can take twice its length.
+        let is_backlog_small = waiting - push_bytes <= self.budget.limit() / 2;
         waiting <= REFUSABLE_BYTES
             || waiting < self.charged.get() + STEP_BYTES
             || is_backlog_small && self.try_charge(waiting)

@@ -6,7 +6,9 @@ use quorate_resp::Protocol;
 use super::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::command::{Command, Handler, resolve};
+use crate::state::key::Key;
 use crate::state::keyspace::{Expiry, Keyspace};
+use crate::state::table::Record;
 
 const KEY: &[u8] = b"k";
 /// Regions repeat stored commands in this way, so their behaviour must not follow the cluster version.
@@ -19,9 +21,14 @@ fn with_key<'a>(line: &[&'a [u8]]) -> Option<(&'static Command, Vec<&'a [u8]>)> 
 }
 
 impl Keyspace {
-    fn of_value(value: Option<Value>) -> Self {
+    fn isolated() -> Self {
         let mut keyspace = Self::new(1);
         keyspace.meta.level = LEVEL;
+        keyspace
+    }
+
+    fn of_value(value: Option<Value>) -> Self {
+        let mut keyspace = Self::isolated();
         if let Some(value) = value {
             keyspace.set(0, keyspace.hash(KEY), KEY, value, Expiry::Clear);
         }
@@ -42,7 +49,11 @@ impl Keyspace {
     /// The same for a read. Returns its reply in RESP2, unless it fails.
     pub(crate) fn read_isolated(value: &Value, line: &[&[u8]]) -> Option<Vec<u8>> {
         let (Command { handler: Handler::Read(read), .. }, args) = with_key(line)? else { return None };
-        let (keyspace, mut bytes) = (Self::of_value(Some(value.clone())), Vec::new());
+        let (mut keyspace, mut bytes) = (Self::isolated(), Vec::new());
+        // `set` would allocate the WATCH versions of the database, which takes longer than most reads.
+        let hash = keyspace.hash(KEY);
+        keyspace.databases[0].insert(hash, Record::new(Key::new(KEY), value.clone(), 0, 0));
+
         read(&ReadCtx::new(&keyspace, 0, &args, 0, 0), &mut Reply::new(&mut bytes, Protocol::Resp2)).ok()?;
         Some(bytes)
     }

@@ -265,7 +265,12 @@ impl WriteCtx<'_> {
 
     /// Calls a handler whose changes are captured or recorded, and charges that.
     #[inline(never)]
-    fn call_observed(&mut self, handler: WriteFn, command: &'static Command, reply: &mut Reply<'_>) -> Outcome {
+    fn call_observed(
+        &mut self,
+        handler: WriteFn,
+        command: &'static Command,
+        reply: &mut Reply<'_>,
+    ) -> Outcome {
         let has_captures = self.keyspace.capture_count() > 0;
         if has_captures {
             self.check_origins()?;
@@ -277,7 +282,12 @@ impl WriteCtx<'_> {
 
         // Only captures and regions are the same on every replica, so no other observer adds to the charge.
         let of_captures = if has_captures { self.keyspace.charge_pending_changes() } else { 0 };
-        let of_region = self.keyspace.observers.regions.as_mut().map_or(0, |regions| std::mem::take(&mut regions.recorder.steps));
+        let of_region = self
+            .keyspace
+            .observers
+            .regions
+            .as_mut()
+            .map_or(0, |regions| std::mem::take(&mut regions.recorder.steps));
         reply.set_scanned(reply.scanned() + of_captures + of_region);
         result
     }

@@ -13,6 +13,7 @@ use crate::command::invoke::meter::{CallContext, Meter};
 use crate::command::reply::Reply;
 use crate::command::{self, Command, Flags};
 use crate::state::keyspace::Keyspace;
+use crate::state::request_limits::Limits;
 
 const UNKNOWN_COMMAND: CommandError = CommandError::fixed("ERR Unknown Redis command called from script");
 
@@ -20,6 +21,8 @@ const UNKNOWN_COMMAND: CommandError = CommandError::fixed("ERR Unknown Redis com
 const INCLUDED_STEPS: u64 = 250;
 /// The work of converting one line of a reply to Lua.
 const LINE_STEPS: u64 = 10;
+/// The memory of converting one line of a reply to Lua, beside its bytes.
+const LINE_BYTES: u64 = 32;
 
 /// One run of a script, as its commands see it.
 pub(super) trait Calls<'a> {
@@ -32,8 +35,13 @@ pub(super) trait Calls<'a> {
     /// The selected database.
     fn db(&self) -> usize;
 
+    /// The limits of the request that runs the script.
+    fn limits(&self) -> Limits;
+
     /// The memory limit of the interpreter.
-    fn memory(&self) -> usize;
+    fn memory(&self) -> usize {
+        self.caller().0.settings.interpreter_bytes(self.limits())
+    }
 
     /// Whether a command has exceeded a limit of the request.
     fn has_exceeded_limit(&self) -> bool {
@@ -69,13 +77,19 @@ pub(super) trait Calls<'a> {
         let argument_steps = reply.argument_steps().max(Cost::REMOVAL.of_arguments(args).steps);
         let command_steps = argument_steps + reply.scanned();
         let bytes = reply.encoded_len() - start;
-        if reply.is_truncated() || bytes > bytes_max {
+        let is_truncated = reply.is_truncated();
+        let mut lines = if level.charges_commands { aggregate_lines(&out[start..]) } else { 0 };
+
+        // The interpreter notices its limit only after the conversion, so the host must have room for that.
+        let lacks_room = lines > 0 && bytes as u64 + lines * LINE_BYTES > self.limits().interpreter_bytes;
+        if is_truncated || bytes > bytes_max || lacks_room {
             out.truncate(start);
             put_oversized_reply(out, bytes);
+            lines = 0;
         }
 
         if level.charges_commands {
-            steps += (command_steps + conversion_steps(&out[start..])).saturating_sub(INCLUDED_STEPS);
+            steps += (command_steps + lines * LINE_STEPS).saturating_sub(INCLUDED_STEPS);
         }
         // Beyond the budget, the next charge ends the script.
         if steps > 0 {
@@ -119,10 +133,10 @@ pub(super) trait Calls<'a> {
     }
 }
 
-/// The work of converting the elements of an aggregate reply to Lua values.
-fn conversion_steps(reply: &[u8]) -> u64 {
+/// The number of lines of an aggregate reply, whose elements each become a Lua value. 0 for another reply.
+fn aggregate_lines(reply: &[u8]) -> u64 {
     match reply {
-        [b'*' | b'%' | b'~', ..] => LINE_STEPS * memchr::memchr_iter(b'\n', reply).count() as u64,
+        [b'*' | b'%' | b'~', ..] => memchr::memchr_iter(b'\n', reply).count() as u64,
         _ => 0,
     }
 }

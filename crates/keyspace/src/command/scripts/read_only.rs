@@ -18,6 +18,7 @@ use crate::command::server::connection::parse_db;
 use crate::command::{Command, Control, Flags, Handler, Nested, ScriptSource};
 use crate::state::budget::Exceeded;
 use crate::state::keyspace::Keyspace;
+use crate::state::request_limits::Limits;
 
 /// A stored script or function that cannot write.
 pub(crate) struct ReadOnlyScript<'a> {
@@ -82,11 +83,12 @@ impl ReadOnlyScript<'_> {
         let (keys, args) = keys_and_args(line, CommandError::NOT_AN_INTEGER).ok()?;
         let (keyspace, needs_log) = (reader.keyspace, Cell::new(false));
         let (level, rules) = (keyspace.level(), &keyspace.settings);
-        let memory = rules.interpreter_bytes(keyspace.read_limits());
+        let limits = keyspace.read_limits();
+        let memory = rules.interpreter_bytes(limits);
         let exceeded = Cell::new(None);
         let mut calls = ReadOnlyCalls {
             reader,
-            memory,
+            limits,
             meter: reply.meter(),
             needs_log: &needs_log,
             exceeded: &exceeded,
@@ -113,8 +115,7 @@ impl ReadOnlyScript<'_> {
 /// Executes the commands that such a script calls.
 struct ReadOnlyCalls<'a> {
     reader: Reader<'a>,
-    /// The memory limit of the interpreter.
-    memory: usize,
+    limits: Limits,
     meter: Option<&'a dyn Meter>,
     needs_log: &'a Cell<bool>,
     exceeded: &'a Cell<Option<Exceeded>>,
@@ -137,8 +138,8 @@ impl<'a> Calls<'a> for ReadOnlyCalls<'a> {
         self.exceeded.get().is_some()
     }
 
-    fn memory(&self) -> usize {
-        self.memory
+    fn limits(&self) -> Limits {
+        self.limits
     }
 
     fn check_flags(&self, command: &'static Command, _: &[&[u8]]) -> Result<(), CommandError> {

@@ -23,6 +23,7 @@ use crate::command::{Command, Control, Flags, Handler};
 use crate::state::budget::Exceeded;
 use crate::state::key::KnownHash;
 use crate::state::keyspace::Keyspace;
+use crate::state::request_limits::Limits;
 
 type Outcome = Result<(), CommandError>;
 
@@ -392,8 +393,8 @@ impl<'a> Calls<'a> for ScriptCalls<'a> {
         self.db
     }
 
-    fn memory(&self) -> usize {
-        self.keyspace.settings.interpreter_bytes(self.keyspace.budget.limits())
+    fn limits(&self) -> Limits {
+        self.keyspace.budget.limits()
     }
 
     fn has_exceeded_limit(&self) -> bool {

@@ -126,7 +126,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("count", "integer").after("COUNT").optional(),
             token("justid", "JUSTID").optional(),
         ]),
-    write(STREAM, "xcfgset", -4, flags!(WRITE DENYOOM FAST), CONFIGURE, Cost::ARGUMENTS, config::xcfgset)
+    write(STREAM, "xcfgset", -4, flags!(WRITE DENYOOM FAST), CONFIGURE, Cost::REPLY, config::xcfgset)
         .level(6)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(EVERY_SHARD NEEDS_HOME NEEDS_USER))
@@ -337,7 +337,7 @@ pub(super) static COMMANDS: &[Command] = &[
             arg("start", "string"),
             arg("count", "integer").after("COUNT").optional(),
         ]),
-    write(STREAM, "xsetid", -3, flags!(WRITE DENYOOM FAST), EDIT, Cost::ARGUMENTS, streams::xsetid)
+    write(STREAM, "xsetid", -3, flags!(WRITE DENYOOM FAST), EDIT, Cost::REPLY, streams::xsetid)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .since("5.0.0")
         .summary("Sets the last id of a stream, for replication.")

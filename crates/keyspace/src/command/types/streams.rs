@@ -456,6 +456,7 @@ pub(crate) fn xsetid(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if let Some(stream) = if notes_gaps { ctx.modify_groups_and_signal(key) } else { ctx.modify_groups(key) }
     {
         if notes_gaps {
+            reply.set_scanned(if id < stream.last_id() { gap_steps(stream) } else { 0 });
             stream.note_last_id(id);
         }
         stream.set_id(id, entries_added, max_deleted_id.filter(|&id| id != StreamId::MIN));
@@ -511,6 +512,11 @@ fn check_setid(stream: &Stream, id: StreamId, entries_added: Option<u64>) -> Out
 
 /// The work of looking up one ID in one consumer group.
 const GROUP_STEPS: u64 = 3 * LOOKUP_STEPS;
+
+/// The work of recording a gap in every consumer group.
+fn gap_steps(stream: &Stream) -> u64 {
+    stream.group_count() as u64 * 2 * GROUP_STEPS
+}
 
 /// The memory of one entry in the plan of an ACKED or a DELREF trim.
 const PLANNED_ENTRY_BYTES: u64 = 64;

@@ -379,7 +379,8 @@ impl Workspace {
             keyspace.databases[*db].insert(*hash, record.clone());
         }
         let stamp = parse_header(&self.payload).map(|header| header.memory).unwrap_or_default();
-        let of_host = usize::try_from(keyspace.limits(stamp, 0).host_bytes / STEP_COPIES).unwrap_or(usize::MAX);
+        let of_host =
+            usize::try_from(keyspace.limits(stamp, 0).host_bytes / STEP_COPIES).unwrap_or(usize::MAX);
         let limit =
             if self.is_pipeline { PIPELINE_BYTES_MAX } else { coordinator.settings.changes_bytes_max() };
         let limit = limit.min(of_host);

@@ -121,7 +121,8 @@ impl Regions {
             return;
         }
         let lacks_base = || {
-            !self.live.keys.contains(KeyId { hash, db, key }) && !recorder.staged_keys.contains(&(db, key.into()))
+            !self.live.keys.contains(KeyId { hash, db, key })
+                && !recorder.staged_keys.contains(&(db, key.into()))
         };
         let is_needed = is_removed || !recorder.ignores_old_values || lacks_base();
         let (expiry_ms, value) = (Some(record.expire_at_ms()), is_needed.then(|| record.value.clone()));

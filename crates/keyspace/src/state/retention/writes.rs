@@ -206,7 +206,9 @@ impl Keyspace {
             self.weigh_command(args);
         }
         match &self.observers.undo {
-            None if self.observers.writes.weight >= WEIGHT_MAX || self.observers.excess_bytes() > WEIGHT_MAX => {
+            None if self.observers.writes.weight >= WEIGHT_MAX
+                || self.observers.excess_bytes() > WEIGHT_MAX =>
+            {
                 self.settle_writes();
                 self.enforce_history_limit();
             }

@@ -14,7 +14,8 @@ use super::outline::OutlineFile;
 use super::{READ_BYTES, RecoveryPoint, command_offset};
 use crate::backup::Base;
 use crate::codec::EntryKind;
-use crate::recovery::data_directory::{shard_count, snapshot_files, snapshots_of};
+use crate::raft::discards::covered_barrier;
+use crate::recovery::data_directory::{shard_count, snapshot_dir, snapshot_files, snapshots_of};
 use crate::snapshot::load::load;
 
 /// The source of the entries.
@@ -77,16 +78,19 @@ impl Replay {
     pub(super) fn of_log(env: &Env, dir: &Path, log: &Log, shard: ShardId) -> io::Result<Self> {
         let (state, is_alone) = (log.state(shard), shard_count(log) == 1);
         let mut keyspace = Keyspace::new(DATABASES_DEFAULT);
-        if state.purged.is_some() || !is_alone {
+        let all = snapshot_files(env, dir, shard)?;
+
+        // The node may not have purged an entry with a discarded request yet. Only a snapshot has the state after it.
+        let barrier = covered_barrier(env, &snapshot_dir(dir, shard), all.iter().map(|(last, _)| last.0))?;
+        let start = state.purged.map(|(purged, _)| purged).max(barrier);
+        if start.is_some() || !is_alone {
             let snapshots = snapshots_of(env, dir, log, shard)?;
-            let all = snapshot_files(env, dir, shard)?;
             let all = all.iter().map(|((index, _), file)| (*index, file));
             // A snapshot beyond the end of the log replaces the whole log, and the other shards may depend on it.
             let beyond =
                 all.clone().rfind(|(index, _)| !is_alone && state.last.is_none_or(|(last, _)| *index > last));
-            let usable = all.filter(|(index, _)| {
-                beyond.is_none() && state.purged.is_some_and(|(purged, _)| *index >= purged)
-            });
+            let usable =
+                all.filter(|(index, _)| beyond.is_none() && start.is_some_and(|start| *index >= start));
             let mut loaded = beyond.into_iter().chain(usable).map(|(_, file)| load(snapshots.reader(file)?));
             if let Some(oldest) = loaded.next() {
                 // A running node verifies only its newest snapshot, so an older one may have been damaged for long.

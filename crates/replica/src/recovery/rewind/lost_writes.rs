@@ -16,7 +16,7 @@ use super::command_file::CommandFile;
 use super::sequences::{Admission, Sequences};
 use crate::codec::EntryKind;
 use crate::dropped::DroppedData;
-use crate::raft::discards::stored_barrier;
+use crate::raft::discards::covered_barrier;
 use crate::recovery::data_directory::{snapshot_dir, snapshot_files};
 use crate::recovery::unsafe_recovery::SHARD;
 use crate::snapshot::load::load;
@@ -57,8 +57,8 @@ impl<'a> History<'a> {
             history.entries.retain(|entry| last.is_some_and(|(last, _)| entry.index <= last));
         }
         // The node may have ended before it purged an entry with a discarded request, which must not run here either.
-        let barrier = stored_barrier(env, &snapshot_dir(dir, SHARD))?;
-        if barrier > 0 && history.snapshots.iter().any(|(last, _)| last.0 >= barrier) {
+        let covered = history.snapshots.iter().map(|(last, _)| last.0);
+        if let Some(barrier) = covered_barrier(env, &snapshot_dir(dir, SHARD), covered)? {
             history.entries.retain(|entry| entry.index != barrier);
         }
         Ok(history)

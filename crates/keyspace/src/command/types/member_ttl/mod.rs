@@ -4,9 +4,9 @@
 pub(crate) mod args;
 
 use quorate_data::error::CommandError;
+use quorate_data::size::{HASHED_MEMBER_BYTES, MEMBER_TTL_BYTES, MEMBER_TTL_INDEX_BYTES};
 use quorate_data::types::hash::Hash;
 use quorate_data::types::set::Set;
-use quorate_data::size::{HASHED_MEMBER_BYTES, MEMBER_TTL_BYTES, MEMBER_TTL_INDEX_BYTES};
 use quorate_data::value::Value;
 
 use crate::command::cost::total_len;

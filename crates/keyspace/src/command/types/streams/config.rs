@@ -115,6 +115,7 @@ pub(crate) fn xcfgset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
     }
     let level = ctx.keyspace.level();
     if let Some(stream) = ctx.modify_stream(key)? {
+        reply.set_scanned(capture.map_or(0, |_| super::gap_steps(stream)));
         match capture.filter(|_| level.bounds_captures) {
             Some((b"", _)) => stream.note_capture_ended(),
             Some(_) => stream.note_capture_started(),

@@ -11,11 +11,11 @@ use quorate_inject::{Bug, is_injected};
 use super::groups::{no_such_key_or_group, stream_of};
 use super::read::Streams;
 use super::{Outcome, error_name, exact_id, integer, reply_entry, reply_id};
+use crate::command::estimates::{LOOKUP_STEPS, glob_steps};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::command::types::blocking::parse_timeout_ms;
 use crate::state::blocked_clients::{BlockRequest, BlockedOn};
-use crate::command::estimates::{LOOKUP_STEPS, glob_steps};
 use crate::state::keyspace::Keyspace;
 
 const WRONG_POSITION: CommandError =
