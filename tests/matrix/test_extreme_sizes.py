@@ -2,8 +2,10 @@
 
 import itertools
 import random
+import re
 import shlex
 import time
+from pathlib import Path
 
 import pytest
 from cluster import eventually
@@ -11,11 +13,13 @@ from fatal_requests import limit_memory
 from lines import MIB, commands, generate
 from resp_client import encode
 
-DATA_LIMIT_MIB = 1024
+HOST_MIB = 1024
+# Only for the safety of the machine. It also counts the address space that the allocator has reserved.
+DATA_LIMIT_MIB = 10 * HOST_MIB
 LONG_SECONDS = 600
 REQUESTS_PER_START = 300
 SETTINGS = ["shards=1", "cores=1", "write-timeout=600000", "request-steps-max=300000000", "script-steps-max=20000000", "segment-size=4mb"]
-SETTINGS += ["snapshot-log-size=16mb", "log-keep-size=4mb"]
+SETTINGS += ["snapshot-log-size=16mb", "log-keep-size=4mb", f"host-memory={HOST_MIB}mb"]
 
 NUMBERS = [1000, 10**5, 10**6, 2**24, 10**8, 2**29 - 2, 2**30, 2**32 - 1, -1000, -(2**24)]
 # By the group of the commands that use them: the number of calls that make a large value, and their arguments in Lua.
@@ -113,6 +117,11 @@ def send_and_drain(node, lines):
             pass
 
 
+def peak_mib(node):
+    """The largest resident size of the process so far. A container of that size would have ended it."""
+    return int(re.search(r"VmHWM:\s+(\d+)", Path(f"/proc/{node.process.pid}/status").read_text())[1]) // 1024
+
+
 def fill(node, is_captured):
     with node.connect(timeout=600) as c:
         c.call("FLUSHALL", "SYNC")
@@ -141,12 +150,14 @@ def test_a_node_survives_extreme_requests_and_starts_again(make_cluster, tmp_pat
             lines = request(table, rng)
             send_and_drain(node, lines)
             summary = [[str(word)[:40] for word in line[:12]] for line in lines[:2]]
-            assert node.alive and node.ask("PING", timeout=600), f"seed {seed}, request {n}: {len(lines)} lines like {summary}"
+            place = f"seed {seed}, request {n}: {len(lines)} lines like {summary}"
+            assert node.alive and node.ask("PING", timeout=600), place
+            assert peak_mib(node) < HOST_MIB, place
 
         node.kill()
         node.launch()
         eventually(lambda: not node.alive or node.call("DBSIZE", timeout=600) >= 0, "the node has replayed its log", timeout=1200)
-        assert node.alive, f"seed {seed}"
+        assert node.alive and peak_mib(node) < HOST_MIB, f"seed {seed}"
         if time.monotonic() > end:
             break
     figures(requests=(seed + 1) * REQUESTS_PER_START, starts=seed + 1)

@@ -119,3 +119,18 @@ def test_a_large_value_for_many_blocked_clients_does_not_end_the_node(make_clust
         eventually(lambda: node.info("clients")["blocked_clients"] == str(count), "all clients block")
         node.call("XADD", "s", "*", "f", "x" * size, timeout=120)
         assert int(node.info("memory")["used_memory_peak"]) < 400 * MB
+
+
+def test_writes_wait_for_a_snapshot_whose_old_values_fill_the_host(make_cluster):
+    node = make_cluster(["shards=1", "host-memory=420mb", "maxmemory=300mb", "write-timeout=120000"]).start(1).nodes[0]
+    with node.connect(timeout=120) as c:
+
+        def fill():
+            for n in range(50):
+                assert c.call("SETBIT", n, 4 * MB * 8 - 1, 1) == 0
+
+        fill()
+        c.call("BGSAVE")
+        c.call("FLUSHALL")
+        fill()
+    assert int(node.info("memory")["used_memory_peak"]) < 420 * MB

@@ -381,8 +381,8 @@ def test_a_former_primary_reports_a_request_that_the_standby_has_discarded(make_
     east.kill()
 
     restart([west], f"{request}+without-1")
-    wait_logged([west], "has discarded request")
     order(west, "TAKEOVER", "east")
+    eventually(lambda: "has discarded request" in west.log(), "the standby discards the request")
     restart([west], None)
     east.launch()
     eventually(lambda: "have discarded a request" in east.log(), "the former primary reports the request", timeout=60)

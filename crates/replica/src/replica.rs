@@ -41,6 +41,7 @@ pub(crate) mod parallel;
 mod prepared;
 mod replies;
 mod retained_log;
+mod scan_priority;
 pub(crate) mod scrub;
 pub(crate) mod shared_keyspace;
 mod snapshot_schedule;

@@ -19,8 +19,6 @@ use crate::raft::state_machine::{CommittedEntry, CommittedPayload};
 
 /// How often a replica that holds asks the other members.
 const ASK_INTERVAL: Duration = Duration::from_millis(200);
-/// How long it waits for the disk, if that cannot keep up with its snapshot.
-const DISK_PAUSE: Duration = Duration::from_millis(1);
 
 /// The batch of an entry, and its seed.
 fn batch_of(entry: &CommittedEntry) -> Option<(&Bytes, u64)> {
@@ -205,14 +203,7 @@ impl Replica {
 
     async fn finish_snapshot_in_progress(&self) {
         while self.shared.inner.borrow().snapshot_in_progress.is_some() {
-            if !self.can_write_snapshot() {
-                clock::sleep(DISK_PAUSE).await;
-                continue;
-            }
-            let lock = self.lock_keyspace().await;
-            self.snapshot_slice(&mut self.shared.inner.borrow_mut(), u64::MAX);
-            drop(lock);
-            tokio::task::yield_now().await;
+            self.write_snapshot_slice().await;
         }
     }
 

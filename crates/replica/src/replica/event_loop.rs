@@ -197,6 +197,10 @@ impl Replica {
                 return Ok(());
             }
         }
+        if self.do_scans_fill_host() {
+            Box::pin(self.advance_scans()).await;
+        }
+
         let (mut rooms, mut entries) = (Vec::with_capacity(work.len()), VecDeque::new());
         for (more, room) in work {
             entries.extend(more);

@@ -46,6 +46,8 @@ pub(super) struct SnapshotInProgress {
     chunk: Vec<u8>,
     ack: oneshot::Sender<io::Result<Snapshot>>,
     other_acks: Vec<oneshot::Sender<io::Result<Snapshot>>>,
+    /// Whether the log has said that entries wait for it.
+    pub(super) has_paused_apply: bool,
 }
 
 /// Tracks the growth of the log, to decide when a snapshot is due and what may be purged.
@@ -479,6 +481,7 @@ impl Inner {
             chunk: Vec::new(),
             ack,
             other_acks: Vec::new(),
+            has_paused_apply: false,
         });
     }
 }
