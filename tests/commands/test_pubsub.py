@@ -266,6 +266,15 @@ def told(connection, count):
     return [tuple(connection.receive()) for _ in range(count)]
 
 
+def test_a_long_pipeline_of_large_subscriptions_is_read_before_its_confirmations(cluster):
+    names = [f"{n:05}".encode() * 200 for n in range(1000)]
+    with cluster.nodes[0].connect(timeout=60) as listener:
+        # More than the buffers of the socket hold in both directions.
+        for _ in range(24):
+            listener.send("SUBSCRIBE", *names)
+        assert [name for _, name, _ in told(listener, 24 * len(names))] == names * 24
+
+
 def test_many_names_begin_and_end_in_steps(cluster):
     node, names = cluster.nodes[0], sorted(f"channel:{n:05}" for n in range(5000))
     with node.connect(timeout=60) as listener:

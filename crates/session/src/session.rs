@@ -165,7 +165,7 @@ impl Session {
                             () = gone.input.on_closed.notified(), if may_drop => {}
                         }
                     };
-                    run_async_command(stream, decoder, &connection, Box::pin(resumed)).await?;
+                    run_async_command(stream, decoder, &connection, &mut ahead, Box::pin(resumed)).await?;
                     if may_drop && connection.input.is_closed() || connection.closing.get() {
                         return drain(stream, &connection).await.map(|()| None);
                     }
@@ -173,7 +173,7 @@ impl Session {
                     continue;
                 }
                 Progress::Slow(work) => {
-                    run_async_command(stream, decoder, &connection, work).await?;
+                    run_async_command(stream, decoder, &connection, &mut ahead, work).await?;
                     continue;
                 }
                 Progress::Blocked => {
@@ -475,10 +475,11 @@ async fn run_async_command(
     stream: &mut Stream,
     decoder: &mut Decoder,
     connection: &Connection,
+    ahead: &mut ReadAhead,
     mut work: Pin<Box<dyn Future<Output = ()>>>,
 ) -> io::Result<()> {
     connection.blocking.is_waiting.set(true);
-    let result = wait_for(stream, decoder, connection, &mut work).await;
+    let result = wait_for(stream, decoder, connection, ahead, &mut work).await;
     connection.blocking.is_waiting.set(false);
     result
 }
@@ -487,6 +488,7 @@ async fn wait_for(
     stream: &mut Stream,
     decoder: &mut Decoder,
     connection: &Connection,
+    ahead: &mut ReadAhead,
     work: &mut (dyn Future<Output = ()> + Unpin),
 ) -> io::Result<()> {
     loop {
@@ -495,6 +497,8 @@ async fn wait_for(
             return Ok(());
         }
         let room = !connection.input.is_closed() && decoder.buffered_bytes() < READ_AHEAD_BYTES;
+        // The work may wait for the client to read, while the client first sends the rest of its pipeline.
+        let room = room || ahead.may_read(connection, decoder);
         tokio::select! {
             biased;
             () = &mut *work => return Ok(()),
