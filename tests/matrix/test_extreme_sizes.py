@@ -15,7 +15,7 @@ from resp_client import encode
 
 HOST_MIB = 1024
 # Only for the safety of the machine. It also counts the address space that the allocator has reserved.
-DATA_LIMIT_MIB = 10 * HOST_MIB
+DATA_LIMIT_MIB = 6 * HOST_MIB
 LONG_SECONDS = 600
 REQUESTS_PER_START = 300
 SETTINGS = ["shards=1", "cores=1", "write-timeout=600000", "request-steps-max=300000000", "script-steps-max=20000000", "segment-size=4mb"]
@@ -109,7 +109,7 @@ def send_and_drain(node, lines):
     end = b"the end of all replies"
     with node.open_socket(timeout=600) as sock:
         try:
-            sock.sendall(b"".join(encode(*line) for line in [*lines, ["ECHO", end]]))
+            sock.sendall(b"".join(encode(*line) for line in [*lines, ["RESET"], ["ECHO", end]]))
             tail = b""
             while end not in tail and (data := sock.recv(MIB)):
                 tail = tail[-len(end) :] + data[-100:]

@@ -134,3 +134,25 @@ def test_writes_wait_for_a_snapshot_whose_old_values_fill_the_host(make_cluster)
         c.call("FLUSHALL")
         fill()
     assert int(node.info("memory")["used_memory_peak"]) < 420 * MB
+
+
+def test_a_maxmemory_above_the_host_does_not_end_the_node(make_cluster):
+    node = make_cluster(["shards=1", "host-memory=250mb", "maxmemory=8gb", "write-timeout=120000"]).start(1).nodes[0]
+    with node.connect(timeout=120) as c:
+        replies = [c.pipeline([("SETBIT", n, 2 * MB * 8 - 1, 1)])[0] for n in range(150)]
+    assert replies[0] == 0 and any(str(reply).startswith("OOM") for reply in replies)
+    assert int(node.info("memory")["used_memory_peak"]) < 270 * MB
+
+
+def test_a_lone_client_gets_no_more_memory_than_the_host_has_left(make_cluster):
+    node = make_cluster(["shards=1", "host-memory=300mb", "write-timeout=120000"]).start(1).nodes[0]
+    with node.connect(timeout=120) as c:
+        c.call("SETBIT", "k", 10 * MB * 8 - 1, 1)
+        assert len(c.call("MGET", *["k"] * 8)) == 8
+        (reply,) = c.pipeline([("MGET", *["k"] * 40)])
+        assert "no memory for so large a reply" in str(reply)
+        (reply,) = c.pipeline([("SET", "large", b"x" * (200 * MB))])
+        assert "no memory for so large a command" in str(reply)
+        *_, result = c.pipeline([("MULTI",), *[("SET", "large", b"x" * 50_000)] * 6000, ("EXEC",)])
+        assert result.code == "EXECABORT" and c.call("EXISTS", "large") == 0
+    assert int(node.info("memory")["used_memory_peak"]) < 300 * MB

@@ -7,8 +7,8 @@
 //! Work that frees memory never waits for memory: Raft and apply are counted but always proceed. Client requests wait and are eventually
 //! rejected. This rules out deadlock, and the budget is exceeded by at most the few entries that a node accepts from its leader at a time.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use bytes::{Bytes, BytesMut};
 
@@ -18,6 +18,8 @@ pub const STEP_BYTES: usize = 64 << 10;
 const LIMIT_BYTES: usize = 1 << 30;
 /// The smallest limit. A few large commands must fit.
 const LIMIT_BYTES_MIN: usize = 16 << 20;
+/// A buffer of up to this size is allowed on a full host too, so that clients can still read and delete data.
+const HOST_EXEMPT_BYTES: usize = 32 << 20;
 
 /// A category of memory use within the budget.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -73,6 +75,16 @@ struct Shared {
     total: AtomicUsize,
     parts: [AtomicUsize; MemoryUse::ALL.len()],
     waiting: AtomicUsize,
+    host: OnceLock<HostProbe>,
+}
+
+/// Returns the bytes that the host has left, if that is known.
+struct HostProbe(Box<dyn Fn() -> Option<u64> + Send + Sync>);
+
+impl std::fmt::Debug for HostProbe {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("HostProbe")
+    }
 }
 
 impl Default for Budget {
@@ -83,6 +95,7 @@ impl Default for Budget {
                 total: AtomicUsize::new(0),
                 parts: Default::default(),
                 waiting: AtomicUsize::new(0),
+                host: OnceLock::new(),
             }),
         }
     }
@@ -98,6 +111,19 @@ impl Budget {
     /// Sets the limit, to at least 16 MiB. Existing charges are unaffected.
     pub fn set_limit(&self, bytes: usize) {
         self.shared.limit.store(bytes.max(LIMIT_BYTES_MIN), Ordering::Relaxed);
+    }
+
+    /// Tells the budget how to learn the bytes that the host has left. Only the first call counts.
+    pub fn watch_host(&self, free_bytes: impl Fn() -> Option<u64> + Send + Sync + 'static) {
+        self.shared.host.get_or_init(|| HostProbe(Box::new(free_bytes)));
+    }
+
+    /// Whether the host has room for a new buffer of `bytes`. The limit does not ensure that: it comes on top of the data, and one
+    /// request may exceed it alone.
+    #[must_use]
+    pub fn fits_host(&self, bytes: usize) -> bool {
+        bytes <= HOST_EXEMPT_BYTES
+            || self.shared.host.get().and_then(|probe| probe.0()).is_none_or(|free| bytes as u64 <= free)
     }
 
     /// The total of all charges, in bytes.
@@ -203,6 +229,12 @@ impl Charge {
             self.set(bytes);
         }
         admitted
+    }
+
+    /// See [`Budget::fits_host`].
+    #[must_use]
+    pub fn fits_host(&self, bytes: usize) -> bool {
+        Budget { shared: self.shared.clone() }.fits_host(bytes)
     }
 
     /// Attaches the charge to `bytes`. It is released when the last slice of the result is dropped.

@@ -15,6 +15,10 @@ impl ReplyMemory for Memory {
     fn reserve(&self, bytes: usize, _: ReplyKind) -> Reservation {
         if bytes > 18 * MB { self.0 } else { Reservation::Granted }
     }
+
+    fn can_allocate(&self, _: usize) -> bool {
+        true
+    }
 }
 
 struct Client {

@@ -121,6 +121,7 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
             }
         })
     };
+    memory::watch_host(&env.memory, &process, config.clone());
     let options = Options {
         executor: executor.clone(),
         on_rerouted: rerouted(0),

@@ -33,9 +33,9 @@ pub struct Memory {
     pub tenacity: u32,
     /// The number of evictable keys in other shards.
     pub elsewhere: u64,
-    /// The memory that the host has left, if that is known.
+    /// The memory that the host has left beyond its reserve, if that is known.
     pub free: Option<u64>,
-    /// There is no limit, and the host is so full that commands which may need memory must be refused.
+    /// The host is so full that commands which may need memory must be refused.
     pub is_host_full: bool,
 }
 
@@ -170,7 +170,7 @@ impl Evictor {
             match is_short {
                 true if memory.is_host_full => tracing::warn!(
                     used = memory.used,
-                    "the host has little memory left, and maxmemory is not set: refusing commands that may need more memory"
+                    "the host has little memory left: refusing commands that may need more memory"
                 ),
                 true => tracing::warn!(
                     used = memory.used,

@@ -1,7 +1,7 @@
 //! Frees very large blocks on a thread of their own.
 //!
 //! mimalloc returns free pages to the kernel within some later call, on any thread. For a few large values that takes longer than an election
-//! timeout (R20).
+//! timeout (R20). Until that call they stay resident, although `used_memory` shows them as free.
 
 #![allow(unsafe_code, reason = "it is part of the global allocator")]
 #![allow(clippy::disallowed_methods, reason = "the server binary creates the threads")]
@@ -14,7 +14,7 @@ use std::{io, thread};
 use mimalloc::MiMalloc;
 use rustix::mm::{Advice, madvise};
 
-const LARGE_BYTES: usize = 128 << 20;
+pub(super) const LARGE_BYTES: usize = 32 << 20;
 /// The kernel locks the mapping while it releases pages, so one call releases no more than this.
 const STEP_BYTES: usize = 16 << 20;
 /// Beyond this many waiting blocks, the caller frees its own.

@@ -101,6 +101,11 @@ impl Incoming {
             return self.admit_queued(queued);
         }
         let is_first = !self.is_large();
+        if wanted > self.charge.bytes()
+            && !self.budget.fits_host(wanted.saturating_sub(decoder.buffered_bytes()))
+        {
+            return self.refuse(queued);
+        }
         if wanted > self.charge.bytes() && !self.charge.try_set(wanted) {
             let _waiting = self.budget.wait();
             let until = Instant::now() + max_wait;
@@ -125,7 +130,8 @@ impl Incoming {
         if queued < STEP_BYTES && !self.is_large() {
             return Admission::Admitted;
         }
-        match self.charge.try_set(queued) {
+        // EXEC copies them into a batch.
+        match self.budget.fits_host(queued) && self.charge.try_set(queued) {
             true => Admission::Admitted,
             false => Admission::Refused,
         }

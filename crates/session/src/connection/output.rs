@@ -53,7 +53,7 @@ pub(crate) struct Output {
     charge: RefCell<Charge>,
     /// The size of that charge.
     charged: Cell<usize>,
-    budget: Budget,
+    pub(super) budget: Budget,
     /// Since when the output has exceeded the soft limit.
     over_soft_limit: Cell<Option<Instant>>,
     /// Counts the buffers while they have a large search reply.

@@ -196,4 +196,8 @@ impl ReplyMemory for Connection {
         }
         self.output.reserve(waiting, kind)
     }
+
+    fn can_allocate(&self, bytes: usize) -> bool {
+        self.output.budget.fits_host(bytes)
+    }
 }

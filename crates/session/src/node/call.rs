@@ -150,6 +150,11 @@ impl ReplyMemory for Call {
             Reservation::Granted
         }
     }
+
+    fn can_allocate(&self, bytes: usize) -> bool {
+        // The node's own calls have no client that could ask for less.
+        self.client.is_none() || self.charge.borrow().fits_host(bytes)
+    }
 }
 
 impl Client for Call {

@@ -19,8 +19,8 @@ use crate::search::indexer::margin_bytes;
 const CONNECTION_BYTES: usize = 4 << 10;
 /// A connection's memory use is updated when it has changed by this much, and once per second.
 const STEP_BYTES: usize = 4 << 10;
-/// Without `maxmemory`, this part of the host's memory stays free for fragmentation and for the kernel.
-const HOST_RESERVE_PARTS: u64 = 10;
+/// The buffers of a few large requests, and the freed pages that the allocator keeps, take about this much on a host of any size.
+const HOST_RESERVE_BYTES_MIN: u64 = 256 << 20;
 
 /// The bytes in use that do not count towards `maxmemory`, because eviction would not free them: the queues to other nodes and to the disk,
 /// the log's memory, and `startup`. Excluding the last makes a small limit apply to the data. Client buffers count, as in Redis.
@@ -44,9 +44,9 @@ pub(crate) fn memory_probe(
     Rc::new(move || {
         let (limit, in_use) = (config.maxmemory(), in_use());
         let host = host_memory(&config, detected);
-        let free = host.map(|host| host.saturating_sub(in_use));
+        let free = host.map(|host| host.saturating_sub(in_use + host_reserve(host, limit)));
+        let is_host_full = free == Some(0);
         if limit == 0 {
-            let is_host_full = host.is_some_and(|host| in_use > host - host / HOST_RESERVE_PARTS);
             return Memory { used: in_use, free, is_host_full, ..Memory::default() };
         }
         // Writes can outrun the indexes. The estimate is rough, so it counts only where a rebuild might no longer fit.
@@ -58,8 +58,19 @@ pub(crate) fn memory_probe(
             in_use
         };
         let (samples, tenacity) = (config.maxmemory_samples(), config.maxmemory_eviction_tenacity());
-        Memory { used, limit, samples, tenacity, elsewhere: 0, free, is_host_full: false }
+        Memory { used, limit, samples, tenacity, elsewhere: 0, free, is_host_full }
     })
+}
+
+/// The memory of the host that data may not take. An operator who has set `maxmemory` has chosen a reserve, so the node enforces less.
+fn host_reserve(host: u64, maxmemory: u64) -> u64 {
+    if maxmemory > 0 { host / 20 } else { HOST_RESERVE_BYTES_MIN.clamp(host / 10, host / 4) }
+}
+
+/// Has the budget refuse commands and replies for which the host has no room.
+pub(crate) fn watch_host(budget: &Budget, process: &Process, config: Config) {
+    let (in_use, detected) = (process.memory, process.host_memory);
+    budget.watch_host(move || host_memory(&config, detected).map(|host| host.saturating_sub(in_use())));
 }
 
 /// `host-memory`, or else what the process has `detected`.

@@ -57,6 +57,9 @@ pub enum Reservation {
 pub trait ReplyMemory {
     /// Decides whether the buffer may grow to `bytes`, and accounts for them.
     fn reserve(&self, bytes: usize, kind: ReplyKind) -> Reservation;
+
+    /// Whether the host has room for a new buffer of `bytes`, beside the present one.
+    fn can_allocate(&self, bytes: usize) -> bool;
 }
 
 impl Out<'_> {
@@ -66,6 +69,11 @@ impl Out<'_> {
         let Some(memory) = self.memory else {
             return if bytes <= self.end { Reservation::Granted } else { Reservation::OverLimit };
         };
+        let (needed, capacity) = (bytes.saturating_add(REFUSABLE_BYTES), self.buf.capacity());
+        // A vector at least doubles its capacity.
+        if bytes > DRAFT_BYTES && needed > capacity && !memory.can_allocate(needed.max(2 * capacity)) {
+            return Reservation::Overloaded;
+        }
         match memory.reserve(bytes, kind) {
             Reservation::Granted
                 if bytes <= DRAFT_BYTES || self.buf.try_reserve(more + REFUSABLE_BYTES).is_ok() =>
