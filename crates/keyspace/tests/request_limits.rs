@@ -1,6 +1,6 @@
 //! No request uses more work or memory than its limits allow, and a transaction that would has no effect (R217, R218).
 
-use quorate_keyspace::batch::{BatchBuilder, Header};
+use quorate_keyspace::batch::{BatchBuilder, Header, Watch};
 use quorate_keyspace::regions::{COMMAND, Change, NewRegion, Request};
 use quorate_keyspace::{Keyspace, MemoryStamp, NoHost, Workers};
 
@@ -360,6 +360,66 @@ fn a_region_refuses_a_command_whose_effects_do_not_fit() {
     assert_eq!(pair.run("DBSIZE"), "2");
     assert_eq!(pair.run("ZREMRANGEBYRANK z 1 1000"), "1000");
     assert_eq!(pair.run("DEL a z"), "2");
+}
+
+#[test]
+fn a_pop_that_a_region_refuses_visits_no_element() {
+    let mut pair = region(&[("request-memory-max", 64 * MB)]);
+    pair.run("EVAL for~i=1,3000~do~local~e=string.rep('x',500)..i~redis.call('ZADD','z',i,e)~redis.call('RPUSH','l',e)~end 0");
+    pair.run("\0directory.set config.request-memory-max 2000000");
+    for text in ["ZPOPMIN z 3000", "ZMPOP 1 z MAX COUNT 3000", "LPOP l 3000", "LMPOP 1 l RIGHT COUNT 3000"] {
+        let payload = batch(&[text]).finish(&pair.gateway.header());
+        let mut host = GatewayNode::default();
+        pair.gateway.apply_payload(&payload, &mut host);
+        assert_eq!(describe(&host.replies[0]), NO_MEMORY, "{text}");
+        assert!(host.replies[0].capacity() < 10_000, "{text} has built its reply");
+    }
+}
+
+#[test]
+fn the_effects_of_a_region_do_not_count_towards_maxmemory() {
+    let mut pair = region(&[("maxmemory", 64 * MB)]);
+    let script = "EVAL for~i=1,3000~do~local~k=string.rep('k',1e4)..i~redis.call('SET',k,1)~redis.call('DEL',k)~end~return~1 0";
+    pair.measure_memory(100 * MB);
+    assert!(pair.run(script).starts_with(ENDED));
+    pair.measure_memory(8000 * MB);
+    assert_eq!(pair.apply(batch(&[script, "SET k 1"])), ["1", "+OK"]);
+}
+
+#[test]
+fn a_region_keeps_the_watched_keys_of_a_transaction_that_has_a_dry_run() {
+    let key = b"the watched key";
+    let mut pair = region(&[]);
+    let mut batch = BatchBuilder::new();
+    batch.begin_transaction(
+        &[Watch { db: 0, key, as_of_version: pair.keyspace().version(), existed: false }],
+        2,
+    );
+    batch.step_command(0, &[b"SET", b"k", b"1"]);
+    batch.step_local(0);
+    pair.apply(batch);
+    assert_eq!(pair.run("GET k"), pair.run("ECHO 1"));
+    assert!(pair.gateway.snapshot().windows(key.len()).any(|bytes| bytes == key));
+}
+
+#[test]
+fn a_trim_asks_only_the_groups_that_have_an_entry_pending() {
+    let mut pair = Pair::new(&[("request-memory-max", 4 * MB)]);
+    pair.run("EVAL for~i=1,20000~do~redis.call('XADD','s',i,'f','v')~end 0");
+    pair.run("EVAL for~i=1,1000~do~redis.call('XGROUP','CREATE','s',i,'$')~end 0");
+    pair.run("XCLAIM s 7 c 0 500 15000 FORCE");
+    pair.run("XCLAIM s 8 c 0 500 501 FORCE");
+    assert_eq!(pair.run("XTRIM s MAXLEN 0 ACKED"), "19997");
+    assert!(pair.keyspace().entry_steps() < 1_000_000, "{}", pair.keyspace().entry_steps());
+    assert_eq!(pair.run("XLEN s"), "3");
+}
+
+#[test]
+fn the_line_breaks_of_a_value_are_no_elements_for_a_script() {
+    let mut pair = Pair::new(&[]);
+    pair.run(&format!("SET text {}", "\n".repeat(2 << 20)));
+    pair.measure_memory(40 * MB);
+    assert_eq!(pair.run("EVAL return~#redis.call('MGET','text')[1] 0"), (2 << 20).to_string());
 }
 
 #[test]

@@ -53,8 +53,7 @@ fn measure(value: &Value) -> (u64, u64) {
 
 impl WriteCtx<'_> {
     pub(super) fn charge_effects(&mut self, recorded: Recorded) {
-        self.keyspace.charge_retained(recorded.added.total());
-        self.keyspace.budget.refund_retained(recorded.freed);
+        self.keyspace.charge_effects(recorded.added.total(), recorded.freed);
         self.add_recording_steps(
             recorded.added.total() / BYTES_PER_STEP + recorded.compared * COMPARISON_STEPS,
         );
@@ -95,7 +94,8 @@ impl WriteCtx<'_> {
         Ok(())
     }
 
-    /// In a region, refuses to remove `count` elements of a key if the host has no room for an effect that names each.
+    /// In a region, refuses to remove `count` elements of a key if the host has no room for an effect that names each. Call it before visiting them:
+    /// a refused command pays for no reply.
     #[inline]
     pub(crate) fn check_room_for_removal(&self, key: &[u8], count: usize) -> Result<(), CommandError> {
         if self.keyspace.observers.regions.is_none() || count <= 1 {

@@ -138,6 +138,8 @@ pub(crate) struct Budget {
     /// The keys that they have written, once those are recorded. [`Keyspace::written`] has those of the current request.
     entry_keys: Option<WrittenKeys>,
     request: Usage,
+    /// The bytes of the entry's [effects](Keyspace::charge_effects) that are not in its stored bytes.
+    uncounted_effects: u64,
 
     /// Up to these totals of the request, a charge is only added.
     unchecked_steps: u64,
@@ -159,6 +161,7 @@ impl Budget {
             entry: Usage::default(),
             entry_keys: None,
             request: Usage::default(),
+            uncounted_effects: 0,
 
             unchecked_steps: limits.steps,
             unchecked_bytes: limits.untracked_bytes,
@@ -257,7 +260,7 @@ impl Budget {
     }
 
     /// Takes back a part of what [`Keyspace::charge_retained`] has charged.
-    pub(crate) fn refund_retained(&mut self, bytes: u64) {
+    fn refund_retained(&mut self, bytes: u64) {
         let request = &mut self.request;
         let bytes = bytes.min(request.untracked).min(request.stored);
         request.untracked -= bytes;
@@ -324,7 +327,8 @@ impl Keyspace {
     pub(crate) fn end_budget(&mut self, stamp: MemoryStamp) {
         self.written = None;
         self.budget.entry_keys = None;
-        self.outdate_stamps(stamp, self.budget.entry.stored + self.budget.request.stored);
+        let Budget { entry, request, uncounted_effects, .. } = self.budget;
+        self.outdate_stamps(stamp, entry.stored + request.stored + uncounted_effects);
     }
 
     /// Ends the previous request of the entry, and starts the next one. Memory may become short.
@@ -428,6 +432,17 @@ impl Keyspace {
             self.charge_bytes(bytes, 0);
             self.budget.request.untracked += bytes;
         }
+    }
+
+    /// Charges the memory of effects that a region records, and takes back that of the `superseded` ones.
+    ///
+    /// Effects do not count towards `maxmemory`. They take the same part of the request's limit as they take of the host's allowance.
+    pub(crate) fn charge_effects(&mut self, added: u64, superseded: u64) {
+        let Limits { bytes, host_bytes, .. } = self.budget.limits;
+        let parts = if host_bytes == u64::MAX { 1 } else { (host_bytes / bytes.max(1)).max(1) };
+        self.charge_retained(added / parts);
+        self.budget.refund_retained(superseded / parts);
+        self.budget.uncounted_effects += added - added / parts;
     }
 
     #[cold]

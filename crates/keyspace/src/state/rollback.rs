@@ -186,8 +186,16 @@ impl Keyspace {
             .access_set
             .as_mut()
             .map(|set| (std::mem::take(&mut set.steps), set.captures.clone(), set.is_too_large));
+        // The watched keys are noted before a transaction starts. Older cluster versions lose them.
+        let recorder =
+            self.regions().map(|regions| &regions.recorder).filter(|_| self.level().charges_commands);
+        let noted = recorder.map(|recorder| (recorder.reads.clone(), recorder.transaction));
         let result = run(self);
         self.rollback_request();
+
+        if let Some((regions, noted)) = self.observers.regions.as_mut().zip(noted) {
+            (regions.recorder.reads, regions.recorder.transaction) = noted;
+        }
 
         self.observers.journal = journal;
         if let Some((set, writes)) = self.access_set.as_mut().zip(writes) {

@@ -240,11 +240,12 @@ impl Discards {
 pub(crate) fn covered_barrier(
     env: &Env,
     dir: &Path,
-    mut snapshots: impl Iterator<Item = u64>,
+    snapshots: impl Iterator<Item = u64>,
 ) -> io::Result<Option<u64>> {
     let Stored { barrier, promise, .. } = read(env, &dir.join(FILE))?;
-    let barrier = promise.filter(|promise| promise.is_agreed).map_or(barrier, |promise| promise.index);
-    Ok((barrier > 0 && snapshots.any(|last| last >= barrier)).then_some(barrier))
+    let agreed = promise.filter(|promise| promise.is_agreed).map(|promise| promise.index);
+    let covered = 1..=snapshots.max().unwrap_or(0);
+    Ok(agreed.into_iter().chain([barrier]).filter(|index| covered.contains(index)).max())
 }
 
 fn read(env: &Env, path: &Path) -> io::Result<Stored> {

@@ -31,7 +31,7 @@ impl Replica {
             && !std::mem::replace(&mut building.has_paused_apply, true)
         {
             tracing::warn!(
-                "the host has little memory left: writes wait for the snapshot, which keeps their old values"
+                "the host has little memory left: commands wait for the snapshot, which keeps old values"
             );
         }
 

@@ -4,6 +4,11 @@
 //! from the front. The first node that an approximate trim would keep is the last one visited, also if it holds pending entries and
 //! the stream stays longer than asked for.
 
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+use std::collections::binary_heap::PeekMut;
+use std::ops::RangeInclusive;
+
 use super::{Group, Stream, StreamId, Trim, TrimTo};
 
 /// Which entries a trim may remove.
@@ -18,46 +23,71 @@ pub enum Removable {
     },
 }
 
-/// The entries that a trim removes. It is valid until the stream changes.
+/// The entries that a trim removes. It is valid until the stream changes, and smaller than the nodes that it names.
 #[derive(Debug, Default)]
-pub struct TrimPlan(Vec<NodePlan>);
+pub struct TrimPlan {
+    nodes: Vec<NodePlan>,
+    removed: u64,
+    /// From the first to the last entry that is removed.
+    ids: Option<RangeInclusive<StreamId>>,
+}
 
 #[derive(Debug)]
 struct NodePlan {
     index: usize,
-    /// The node itself is removed.
-    is_whole: bool,
-    places: Vec<usize>,
-    ids: Vec<StreamId>,
+    /// The offsets of the entries. `None` if the node itself is removed.
+    places: Option<Box<[usize]>>,
 }
 
 impl TrimPlan {
     /// Whether the trim changes nothing.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.nodes.is_empty()
     }
 
-    /// The ids of the entries, ascending.
-    pub fn ids(&self) -> impl Iterator<Item = StreamId> {
-        self.0.iter().flat_map(|node| &node.ids).copied()
+    fn note_removed(&mut self, id: StreamId) {
+        self.removed += 1;
+        self.ids = Some(self.ids.as_ref().map_or(id, |ids| *ids.start())..=id);
     }
 }
 
-impl Stream {
-    /// An upper bound of the number of entries in the plan of a trim.
-    #[must_use]
-    pub fn planned_max(&self, trim: &Trim) -> u64 {
-        let count = match trim.to {
-            TrimTo::Len(max) => self.len.saturating_sub(max),
-            TrimTo::MinId(min) => {
-                let whole = self.nodes().take_while(|node| node.last() < min).count();
-                self.nodes().take(whole + 1).map(|node| node.len() as u64).sum()
-            }
-        };
-        if trim.limit > 0 { count.min(trim.limit) } else { count }
+/// Tells for ascending IDs whether a group has them pending. It asks a group only when it passes one of its pending entries, so a trim does
+/// not take entries × groups steps.
+struct PendingCursor<'a> {
+    groups: Vec<&'a Group>,
+    /// The next pending ID of each group, and the group's index.
+    next: BinaryHeap<Reverse<(StreamId, usize)>>,
+}
+
+impl<'a> PendingCursor<'a> {
+    fn new(groups: impl Iterator<Item = &'a Group>) -> Self {
+        let groups = Vec::from_iter(groups.filter(|group| group.pending_len() > 0));
+        let first_of =
+            |(at, group): (usize, &&Group)| Some(Reverse((next_pending(group, StreamId::MIN)?, at)));
+        Self { next: groups.iter().enumerate().filter_map(first_of).collect(), groups }
     }
 
+    fn is_pending(&mut self, id: StreamId) -> bool {
+        while let Some(mut least) = self.next.peek_mut() {
+            let Reverse((pending, at)) = *least;
+            if pending >= id {
+                return pending == id;
+            }
+            match next_pending(self.groups[at], id) {
+                Some(next) => *least = Reverse((next, at)),
+                None => _ = PeekMut::pop(least),
+            }
+        }
+        false
+    }
+}
+
+fn next_pending(group: &Group, start: StreamId) -> Option<StreamId> {
+    group.pending_from(start).next().map(|pending| pending.id)
+}
+
+impl Stream {
     /// Finds the entries that a trim removes. `trim.approximate` has no effect; `trim.limit` has.
     #[must_use]
     pub fn plan_trim(&self, trim: &Trim, removable: Removable) -> TrimPlan {
@@ -66,6 +96,8 @@ impl Stream {
             Removable::Acknowledged { skipped_max } => (self.groups().map(Group::last_id).min(), skipped_max),
         };
         let (mut plan, mut len) = (TrimPlan::default(), self.len);
+        let mut pending = read_to.map(|_| PendingCursor::new(self.groups()));
+        let mut places = Vec::new();
         for (index, node) in self.nodes().enumerate() {
             let entries = node.len() as u64;
             let is_short = |len| matches!(trim.to, TrimTo::Len(max) if len <= max);
@@ -76,24 +108,24 @@ impl Stream {
                 TrimTo::Len(max) => len - entries < max,
                 TrimTo::MinId(min) => node.last() >= min,
             };
-            let (mut places, mut ids) = (Vec::new(), Vec::new());
+            places.clear();
             for entry in node.all_entries().filter(|entry| !entry.is_deleted()) {
                 let is_kept = is_short(len) || matches!(trim.to, TrimTo::MinId(min) if entry.id >= min);
                 if is_kept || skips_left == 0 || read_to.is_some_and(|read_to| entry.id > read_to) {
                     is_last = true;
                     break;
                 }
-                if read_to.is_some() && self.is_needed(entry.id) {
+                if pending.as_mut().is_some_and(|pending| pending.is_pending(entry.id)) {
                     skips_left -= 1;
                 } else {
                     places.push(entry.offset());
-                    ids.push(entry.id);
+                    plan.note_removed(entry.id);
                     len -= 1;
                 }
             }
-            let is_whole = !is_last && ids.len() == node.len();
-            if is_whole || !ids.is_empty() {
-                plan.0.push(NodePlan { index, is_whole, places, ids });
+            let is_whole = !is_last && places.len() == node.len();
+            if is_whole || !places.is_empty() {
+                plan.nodes.push(NodePlan { index, places: (!is_whole).then(|| places[..].into()) });
             }
             if is_last {
                 break;
@@ -105,37 +137,41 @@ impl Stream {
     /// Removes the entries of a plan that was made for this state, and returns their number. Records the last one as
     /// [`Self::trim_and_record`] does.
     pub fn execute_trim(&mut self, plan: &TrimPlan) -> u64 {
-        let mut gone = 0;
         // From the back, so that the removal of a node leaves the remaining indexes valid.
-        for node in plan.0.iter().rev() {
-            if node.is_whole {
-                self.remove_node(node.index);
-            } else {
-                self.modify_node(node.index, |stored| stored.delete(&node.places));
+        for node in plan.nodes.iter().rev() {
+            match &node.places {
+                None => _ = self.remove_node(node.index),
+                Some(places) => self.modify_node(node.index, |stored| stored.delete(places)),
             }
-            gone += node.ids.len() as u64;
-            self.trimmed_id = self.trimmed_id.max(node.ids.last().copied().unwrap_or(StreamId::MIN));
         }
-        if gone > 0 {
-            self.len -= gone;
+        if let Some(ids) = &plan.ids {
+            self.trimmed_id = self.trimmed_id.max(*ids.end());
+            self.len -= plan.removed;
             self.find_first();
         }
-        gone
+        plan.removed
+    }
+
+    /// Removes the entries of a plan for [`Removable::All`] from the pending entries lists of all groups. Call it before the trim.
+    pub fn remove_planned_references(&mut self, plan: &TrimPlan) {
+        let Some(ids) = &plan.ids else { return };
+        self.acknowledge_in_all_groups(|stream, group| {
+            let pending = group.pending_from(*ids.start()).map(|pending| pending.id);
+            // As in Redis, the references to entries that were deleted earlier stay.
+            pending.take_while(|id| id <= ids.end()).filter(|id| stream.contains(*id)).collect()
+        });
     }
 
     /// Removes these ids from the pending entries lists of all groups, whether the stream has such entries or not.
     pub fn remove_references(&mut self, ids: &[StreamId]) {
-        let is_sorted = ids.is_sorted();
-        let pending_of = |group: &Group| -> Vec<StreamId> {
-            // A trim may remove far more entries than a group has pending.
-            if is_sorted && group.pending_len() < ids.len() {
-                let pending = group.pending_from(ids[0]).map(|pending| pending.id);
-                return pending.filter(|id| ids.binary_search(id).is_ok()).collect();
-            }
+        self.acknowledge_in_all_groups(|_, group| {
             ids.iter().copied().filter(|id| group.pending(*id).is_some()).collect()
-        };
+        });
+    }
 
-        let found = self.groups().map(|group| (group, pending_of(group))).filter(|(_, ids)| !ids.is_empty());
+    fn acknowledge_in_all_groups(&mut self, pending_of: impl Fn(&Self, &Group) -> Vec<StreamId>) {
+        let found =
+            self.groups().map(|group| (group, pending_of(self, group))).filter(|(_, ids)| !ids.is_empty());
         for (name, ids) in Vec::from_iter(found.map(|(group, ids)| (group.name().to_vec(), ids))) {
             self.modify_group(&name, |group| ids.iter().for_each(|id| _ = group.acknowledge(*id)));
         }

@@ -1,6 +1,7 @@
 //! `redis.call`: resolves and admits the commands of a script, whether it runs in the log or outside.
 
 use quorate_data::error::CommandError;
+use quorate_data::number::parse_i64;
 use quorate_inject::{Bug, is_injected};
 use quorate_resp::Protocol;
 use quorate_script::{SharedState, put_oversized_reply};
@@ -133,12 +134,21 @@ pub(super) trait Calls<'a> {
     }
 }
 
-/// The number of lines of an aggregate reply, whose elements each become a Lua value. 0 for another reply.
-fn aggregate_lines(reply: &[u8]) -> u64 {
-    match reply {
-        [b'*' | b'%' | b'~', ..] => memchr::memchr_iter(b'\n', reply).count() as u64,
-        _ => 0,
+/// The number of lines of an aggregate reply, whose elements each become a Lua value. The text of a string is one line. 0 for another reply.
+fn aggregate_lines(mut reply: &[u8]) -> u64 {
+    if !matches!(reply, [b'*' | b'%' | b'~', ..]) {
+        return 0;
     }
+    let mut lines = 0;
+    while let Some(end) = reply.iter().position(|byte| *byte == b'\n') {
+        let text_len = match &reply[..end] {
+            [b'$' | b'=', digits @ .., b'\r'] => parse_i64(digits).and_then(|len| usize::try_from(len).ok()),
+            _ => None,
+        };
+        lines += 1 + u64::from(text_len.is_some());
+        reply = reply.get(end + 1 + text_len.map_or(0, |len| len + 2)..).unwrap_or_default();
+    }
+    lines
 }
 
 /// Rejects a write of a read-only script. As in Redis, publishing counts as a write.

@@ -106,6 +106,7 @@ fn pop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, end: End, command: &str) -
     };
     let len = list.len();
     let taken = count.unwrap_or(1).min(len);
+    ctx.check_room_for_removal(key, taken)?;
     if count.is_some() {
         reply.array(taken);
     }
@@ -122,7 +123,6 @@ fn parse_count(text: &[u8]) -> Result<usize, CommandError> {
 
 /// Removes `count` of the list's `len` elements, and the key with the last one.
 fn drop_elements(ctx: &mut WriteCtx<'_>, key: &[u8], end: End, count: usize, len: usize) -> Outcome {
-    ctx.check_room_for_removal(key, count)?;
     let limit = ctx.rules().list_limit;
     if count > 0 {
         notify_popped(ctx, key, end);

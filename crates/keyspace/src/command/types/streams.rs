@@ -261,7 +261,7 @@ pub(crate) fn xadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         |first: &StreamId| args.id == RequestedId::Next && old.is_none_or(|stream| stream.last_id() < *first);
     let wanted = ctx.keyspace.first_stream_id(key).filter(is_next).map_or(args.id, RequestedId::Exactly);
     let id = new_id(old, wanted, now_ms, pairs)?;
-    check_room_for_plan(ctx, args.trim.as_ref(), args.mode)?;
+
     reply.set_scanned(trim_steps(old, args.mode, EXAMINED_MAX));
     let mut add = |stream: &mut Stream| {
         stream.append(id, pairs, &rules);
@@ -315,7 +315,7 @@ fn trim_now(
     if let Some(removable) = removable(mode, looked_at_max, level) {
         let plan = stream.plan_trim(trim, removable);
         if mode == Some(Mode::DelRef) {
-            stream.remove_references(&plan.ids().collect::<Vec<_>>());
+            stream.remove_planned_references(&plan);
         }
         return stream.execute_trim(&plan);
     }
@@ -366,7 +366,7 @@ pub(crate) fn xtrim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, level) = (ctx.arg(1), ctx.keyspace.level());
     let args = TrimArgs::parse(ctx.args, false, &ctx.rules(), level)?;
     let (trim, mode) = (args.trim.ok_or(CommandError::SYNTAX)?, args.mode);
-    check_room_for_plan(ctx, Some(&trim), mode)?;
+
     reply.set_scanned(trim_steps(ctx.get_stream(key)?, mode, u64::MAX));
     let would_trim = ctx.get_stream(key)?.is_some_and(|stream| match removable(mode, u64::MAX, level) {
         Some(removable) => !stream.plan_trim(&trim, removable).is_empty(),
@@ -518,19 +518,8 @@ fn gap_steps(stream: &Stream) -> u64 {
     stream.group_count() as u64 * 2 * GROUP_STEPS
 }
 
-/// The memory of one entry in the plan of an ACKED or a DELREF trim.
+/// The most memory that an ACKED or a DELREF trim needs for one entry that it removes.
 const PLANNED_ENTRY_BYTES: u64 = 64;
-
-/// Refuses an ACKED or a DELREF trim if the host has no room for the list of the entries that it removes.
-fn check_room_for_plan(ctx: &WriteCtx<'_>, trim: Option<&Trim>, mode: Option<Mode>) -> Outcome {
-    let (Some(trim), Some(Mode::Acked | Mode::DelRef)) = (trim, mode) else { return Ok(()) };
-    let Some(stream) = ctx.get_stream(ctx.arg(1))? else { return Ok(()) };
-    let has_room = |entries: u64| ctx.keyspace.budget.host_has_room(entries * PLANNED_ENTRY_BYTES);
-    if has_room(stream.len() as u64) || has_room(stream.planned_max(trim)) {
-        return Ok(());
-    }
-    Err(CommandError::REQUEST_MEMORY)
-}
 
 fn note_plan(ctx: &mut WriteCtx<'_>, mode: Option<Mode>, removed: u64) {
     if matches!(mode, Some(Mode::Acked | Mode::DelRef)) {
@@ -538,20 +527,17 @@ fn note_plan(ctx: &mut WriteCtx<'_>, mode: Option<Mode>, removed: u64) {
     }
 }
 
-/// The work of asking the groups about the entries that a trim has removed. Their XADD has not paid for that.
+/// The work of passing the pending entries among those that a trim has removed. Their XADD has not paid for that.
 fn removed_steps(stream: &Stream, mode: Option<Mode>, removed: u64) -> u64 {
-    let lookups = match mode {
-        Some(Mode::Acked) => removed * stream.group_count() as u64,
-        Some(Mode::DelRef) => stream.groups().map(|group| removed.min(group.pending_len() as u64)).sum(),
-        _ => 0,
-    };
-    lookups * GROUP_STEPS
+    let Some(Mode::Acked | Mode::DelRef) = mode else { return 0 };
+    stream.groups().map(|group| removed.min(group.pending_len() as u64)).sum::<u64>() * GROUP_STEPS
 }
 
-/// The work of a trim apart from the entries that it removes. ACKED skips up to `skipped_max` pending entries, and asks each group about each.
+/// The work of a trim apart from the entries that it removes. ACKED skips up to `skipped_max` pending entries, each in the groups that have it.
 fn trim_steps(stream: Option<&Stream>, mode: Option<Mode>, skipped_max: u64) -> u64 {
     let (Some(stream), Some(Mode::Acked | Mode::DelRef)) = (stream, mode) else { return 0 };
     let pending: usize = stream.groups().map(Group::pending_len).sum();
-    let skipped = if mode == Some(Mode::Acked) { pending.min(stream.len()) as u64 } else { 0 };
-    (1 + skipped.min(skipped_max)) * (1 + stream.group_count() as u64) * GROUP_STEPS
+    let groups = stream.group_count() as u64;
+    let skipped = if mode == Some(Mode::Acked) { skipped_max.min(stream.len() as u64) } else { 0 };
+    (1 + groups + 2 * (pending as u64).min(skipped * groups)) * GROUP_STEPS
 }

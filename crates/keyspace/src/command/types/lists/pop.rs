@@ -94,6 +94,7 @@ impl MultiPop {
     fn pop(&self, ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<bool, CommandError> {
         let Some((key, len)) = first_list(ctx, self.keys.clone())? else { return Ok(false) };
         let taken = self.count.min(len);
+        ctx.check_room_for_removal(key, taken)?;
         reply.array(2);
         reply.bulk(key);
         reply.array(taken);

@@ -29,6 +29,7 @@ pub(crate) fn pop(
 ) -> Outcome {
     let Some(set) = ctx.get_sorted_set(key)? else { return Ok(()) };
     let (len, taken) = (set.len(), count.min(set.len()));
+    ctx.check_room_for_removal(key, taken)?;
     let ranks = if end == End::Min { 0..taken } else { len - taken..len };
     set.range(ranks.clone(), end == End::Max).for_each(|(member, score)| visit(member, score));
     remove_ranks(ctx, if end == End::Min { "zpopmin" } else { "zpopmax" }, key, ranks, len)

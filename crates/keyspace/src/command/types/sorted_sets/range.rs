@@ -209,6 +209,7 @@ fn remove_range(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, event: &'static s
     };
     reply.set_scanned(bounds.scan_steps(set));
     let (ranks, len) = (bounds.ranks(set, false), set.len());
+    ctx.check_room_for_removal(ctx.arg(1), ranks.len())?;
     reply.count(ranks.len());
     remove_ranks(ctx, event, ctx.arg(1), ranks, len)
 }
@@ -225,7 +226,7 @@ pub(super) fn remove_ranks(
     if ranks.is_empty() {
         return Ok(());
     }
-    ctx.check_room_for_removal(key, ranks.len())?;
+
     ctx.notify(NotifyFlags::SORTED_SET, event, key);
     if ranks.len() == len {
         ctx.delete(key);
