@@ -80,7 +80,7 @@ def test_a_region_refuses_values_that_it_has_no_room_to_send(make_cluster, tmp_p
     east, west = limited(make_cluster, tmp_path, *settings("east")), make_cluster(settings("west")).start(1).nodes[0]
     group(east, west)
     with east.connect(timeout=120) as c:
-        c.call("SETBIT", "a", 50 * MB * 8, 1)
+        c.call("SETBIT", "a", 32 * MB * 8, 1)
         assert c.pipeline([("BITOP", "NOT", "b", "a")])[0].code == "OOM"
         c.call("DEL", "a")
         copies = "redis.call('SETRANGE', 'c', 1e6, 'x') for i = 1, 1000 do redis.call('COPY', 'c', 'c' .. i) end"
@@ -156,3 +156,19 @@ def test_a_lone_client_gets_no_more_memory_than_the_host_has_left(make_cluster):
         *_, result = c.pipeline([("MULTI",), *[("SET", "large", b"x" * 50_000)] * 6000, ("EXEC",)])
         assert result.code == "EXECABORT" and c.call("EXISTS", "large") == 0
     assert int(node.info("memory")["used_memory_peak"]) < 300 * MB
+
+
+def test_a_cache_whose_maxmemory_is_near_the_host_evicts(make_cluster):
+    node = make_cluster(["shards=1", "host-memory=400mb", "maxmemory=370mb", "maxmemory-policy=allkeys-lru"]).start(1).nodes[0]
+    with node.connect(timeout=120) as c:
+        for n in range(900):
+            assert c.call("SETBIT", n, MB * 4 - 1, 1) == 0
+        assert 300 < c.call("DBSIZE") < 900
+
+
+def test_a_pop_on_a_full_host_gets_a_reply_that_fits(make_cluster):
+    node = make_cluster(["shards=1", "write-timeout=120000"]).start(1).nodes[0]
+    with node.connect(timeout=120) as c:
+        c.call("EVAL", "for i = 1, 100 do redis.call('RPUSH', KEYS[1], string.rep('x', 1e6)) end", 1, "l")
+        c.call("CONFIG", "SET", "host-memory", int(node.info("memory")["used_memory"]) + 100 * MB)
+        assert len(c.call("LPOP", "l", 70)) == 70

@@ -78,8 +78,8 @@ struct Shared {
     host: OnceLock<HostProbe>,
 }
 
-/// Returns the bytes that the host has left, if that is known.
-struct HostProbe(Box<dyn Fn() -> Option<u64> + Send + Sync>);
+/// Returns whether the process would fit into its host with this many more bytes.
+struct HostProbe(Box<dyn Fn(i64) -> bool + Send + Sync>);
 
 impl std::fmt::Debug for HostProbe {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -113,17 +113,21 @@ impl Budget {
         self.shared.limit.store(bytes.max(LIMIT_BYTES_MIN), Ordering::Relaxed);
     }
 
-    /// Tells the budget how to learn the bytes that the host has left. Only the first call counts.
-    pub fn watch_host(&self, free_bytes: impl Fn() -> Option<u64> + Send + Sync + 'static) {
-        self.shared.host.get_or_init(|| HostProbe(Box::new(free_bytes)));
+    /// Tells the budget how to learn whether the process would fit into its host with more bytes. Only the first call counts.
+    pub fn watch_host(&self, has_room: impl Fn(i64) -> bool + Send + Sync + 'static) {
+        self.shared.host.get_or_init(|| HostProbe(Box::new(has_room)));
     }
 
-    /// Whether the host has room for a new buffer of `bytes`. The limit does not ensure that: it comes on top of the data, and one
-    /// request may exceed it alone.
+    /// Whether the host has room for buffers of `bytes`, in place of the `allocated` ones. The limit does not ensure that: it comes on
+    /// top of the data, and one request may exceed it alone.
     #[must_use]
-    pub fn fits_host(&self, bytes: usize) -> bool {
+    pub fn fits_host(&self, bytes: usize, allocated: usize) -> bool {
         bytes <= HOST_EXEMPT_BYTES
-            || self.shared.host.get().and_then(|probe| probe.0()).is_none_or(|free| bytes as u64 <= free)
+            || self
+                .shared
+                .host
+                .get()
+                .is_none_or(|probe| probe.0(bytes.min(isize::MAX as usize) as i64 - allocated as i64))
     }
 
     /// The total of all charges, in bytes.
@@ -233,8 +237,8 @@ impl Charge {
 
     /// See [`Budget::fits_host`].
     #[must_use]
-    pub fn fits_host(&self, bytes: usize) -> bool {
-        Budget { shared: self.shared.clone() }.fits_host(bytes)
+    pub fn fits_host(&self, bytes: usize, allocated: usize) -> bool {
+        Budget { shared: self.shared.clone() }.fits_host(bytes, allocated)
     }
 
     /// Attaches the charge to `bytes`. It is released when the last slice of the result is dropped.

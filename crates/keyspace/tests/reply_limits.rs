@@ -16,7 +16,7 @@ impl ReplyMemory for Memory {
         if bytes > 18 * MB { self.0 } else { Reservation::Granted }
     }
 
-    fn can_allocate(&self, _: usize) -> bool {
+    fn fits_host(&self, _: usize, _: usize) -> bool {
         true
     }
 }

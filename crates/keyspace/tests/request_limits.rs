@@ -412,6 +412,12 @@ fn a_trim_asks_only_the_groups_that_have_an_entry_pending() {
     assert_eq!(pair.run("XTRIM s MAXLEN 0 ACKED"), "19997");
     assert!(pair.keyspace().entry_steps() < 1_000_000, "{}", pair.keyspace().entry_steps());
     assert_eq!(pair.run("XLEN s"), "3");
+
+    assert_eq!(pair.run("XDEL s 501"), "1");
+    assert_eq!(pair.run("XTRIM s MAXLEN 0 DELREF"), "2");
+    assert_eq!(pair.run("XACK s 7 500 15000"), "0");
+    assert_eq!(pair.run("XACK s 8 500"), "0");
+    assert_eq!(pair.run("XACK s 8 501"), "1", "the reference to a deleted entry stays");
 }
 
 #[test]

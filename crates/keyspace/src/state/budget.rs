@@ -123,6 +123,8 @@ struct Usage {
     built: u64,
     /// The part of `stored` that no measurement finds: from before its keys were recorded, or [outside the keys](Keyspace::charge_retained).
     untracked: u64,
+    /// The bytes of its [effects](Keyspace::charge_effects) that are not in `stored`.
+    uncounted_effects: u64,
     /// `stored` after the last measurement.
     measured: u64,
     /// The largest temporary memory of a command.
@@ -138,8 +140,6 @@ pub(crate) struct Budget {
     /// The keys that they have written, once those are recorded. [`Keyspace::written`] has those of the current request.
     entry_keys: Option<WrittenKeys>,
     request: Usage,
-    /// The bytes of the entry's [effects](Keyspace::charge_effects) that are not in its stored bytes.
-    uncounted_effects: u64,
 
     /// Up to these totals of the request, a charge is only added.
     unchecked_steps: u64,
@@ -161,7 +161,6 @@ impl Budget {
             entry: Usage::default(),
             entry_keys: None,
             request: Usage::default(),
-            uncounted_effects: 0,
 
             unchecked_steps: limits.steps,
             unchecked_bytes: limits.untracked_bytes,
@@ -327,8 +326,8 @@ impl Keyspace {
     pub(crate) fn end_budget(&mut self, stamp: MemoryStamp) {
         self.written = None;
         self.budget.entry_keys = None;
-        let Budget { entry, request, uncounted_effects, .. } = self.budget;
-        self.outdate_stamps(stamp, entry.stored + request.stored + uncounted_effects);
+        let bytes = |usage: Usage| usage.stored + usage.uncounted_effects;
+        self.outdate_stamps(stamp, bytes(self.budget.entry) + bytes(self.budget.request));
     }
 
     /// Ends the previous request of the entry, and starts the next one. Memory may become short.
@@ -338,6 +337,7 @@ impl Keyspace {
         let request = std::mem::take(&mut budget.request);
         budget.entry.steps += request.steps;
         budget.entry.stored += request.stored;
+        budget.entry.uncounted_effects += request.uncounted_effects;
         budget.entry.built = budget.entry.built.saturating_add(request.built);
 
         let is_recorded = self.written.is_some() || budget.has_built_much();
@@ -442,7 +442,7 @@ impl Keyspace {
         let parts = if host_bytes == u64::MAX { 1 } else { (host_bytes / bytes.max(1)).max(1) };
         self.charge_retained(added / parts);
         self.budget.refund_retained(superseded / parts);
-        self.budget.uncounted_effects += added - added / parts;
+        self.budget.request.uncounted_effects += added - added / parts;
     }
 
     #[cold]

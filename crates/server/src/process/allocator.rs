@@ -131,25 +131,6 @@ fn block_bytes(size: usize) -> i64 {
     allocated_bytes(size) as i64
 }
 
-impl CountingAllocator {
-    /// Grows a block by copying it, as mimalloc would, but has the old one released at once.
-    ///
-    /// # Safety
-    /// The contract is that of [`GlobalAlloc::realloc`]. `new_size` exceeds the old size.
-    #[cold]
-    unsafe fn move_large_block(&self, memory: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
-        // SAFETY: the caller guarantees a valid new layout, and an old block of `layout`. The new block is larger, and distinct.
-        unsafe {
-            let moved = self.alloc(Layout::from_size_align_unchecked(new_size, layout.align()));
-            if !moved.is_null() {
-                moved.copy_from_nonoverlapping(memory, layout.size());
-                self.dealloc(memory, layout);
-            }
-            moved
-        }
-    }
-}
-
 // SAFETY: every call is forwarded to mimalloc, for a large block possibly on another thread. Counting touches neither the layout nor the memory, does not allocate and does not
 // panic.
 unsafe impl GlobalAlloc for CountingAllocator {
@@ -180,13 +161,13 @@ unsafe impl GlobalAlloc for CountingAllocator {
     }
 
     unsafe fn realloc(&self, memory: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
-        // Slight growth may fit into the same block.
-        if layout.size() >= large_blocks::LARGE_BYTES && new_size > layout.size() + layout.size() / 8 {
-            // SAFETY: the caller upholds the same contract.
-            return unsafe { self.move_large_block(memory, layout, new_size) };
-        }
         // SAFETY: the caller upholds the same contract.
-        let moved = unsafe { MiMalloc.realloc(memory, layout, new_size) };
+        let moved = unsafe {
+            match layout.size() >= large_blocks::LARGE_BYTES {
+                true => large_blocks::resize(memory, layout, new_size),
+                false => MiMalloc.realloc(memory, layout, new_size),
+            }
+        };
         if !moved.is_null() {
             count(block_bytes(new_size) - block_bytes(layout.size()));
         }

@@ -1,4 +1,4 @@
-//! Frees very large blocks on a thread of their own.
+//! Returns very large blocks to the kernel as soon as they are freed or moved, mostly on a thread of their own.
 //!
 //! mimalloc returns free pages to the kernel within some later call, on any thread. For a few large values that takes longer than an election
 //! timeout (R20). Until that call they stay resident, although `used_memory` shows them as free.
@@ -7,8 +7,9 @@
 #![allow(clippy::disallowed_methods, reason = "the server binary creates the threads")]
 
 use std::alloc::{GlobalAlloc, Layout};
+use std::ffi::c_void;
 use std::sync::OnceLock;
-use std::sync::mpsc::{self, SyncSender};
+use std::sync::mpsc::{self, SyncSender, TrySendError};
 use std::{io, thread};
 
 use mimalloc::MiMalloc;
@@ -17,8 +18,13 @@ use rustix::mm::{Advice, madvise};
 pub(super) const LARGE_BYTES: usize = 32 << 20;
 /// The kernel locks the mapping while it releases pages, so one call releases no more than this.
 const STEP_BYTES: usize = 16 << 20;
-/// Beyond this many waiting blocks, the caller frees its own.
+/// Beyond this many waiting blocks, the caller releases its own.
 const QUEUED_MAX: usize = 4;
+
+unsafe extern "C" {
+    /// The bytes that a block of mimalloc can take without being moved.
+    fn mi_usable_size(memory: *const c_void) -> usize;
+}
 
 /// Sending on a bounded channel does not allocate.
 static QUEUE: OnceLock<SyncSender<Block>> = OnceLock::new();
@@ -32,10 +38,15 @@ unsafe impl Send for Block {}
 impl Block {
     /// Returns the pages that lie entirely within the block to the kernel.
     fn release_pages(&mut self) {
+        self.release_range(0, self.1.size());
+    }
+
+    /// The same for those between two offsets.
+    fn release_range(&mut self, from: usize, to: usize) {
         let (start, page) = (self.0.addr(), rustix::param::page_size());
-        let end = (start + self.1.size()) / page * page;
-        for at in (start.next_multiple_of(page)..end).step_by(STEP_BYTES) {
-            // SAFETY: the range is within the block, whose contents are not needed. After an error mimalloc releases the pages.
+        let end = (start + to.min(self.1.size())) / page * page;
+        for at in ((start + from).next_multiple_of(page)..end).step_by(STEP_BYTES) {
+            // SAFETY: the range is within the block, and its contents are not needed. After an error mimalloc releases the pages.
             let _ = unsafe {
                 madvise(self.0.with_addr(at).cast(), STEP_BYTES.min(end - at), Advice::LinuxDontNeed)
             };
@@ -68,8 +79,33 @@ pub(super) unsafe fn free(memory: *mut u8, layout: Layout) {
     let block = Block(memory, layout);
     if layout.size() >= LARGE_BYTES
         && let Some(queue) = QUEUE.get()
+        && let Err(TrySendError::Full(mut block)) = queue.try_send(block)
     {
-        drop(queue.try_send(block));
+        block.release_pages();
+    }
+}
+
+/// Resizes a large block. If it must move, the old pages are released during the copy, so the contents are never resident twice.
+///
+/// # Safety
+/// The contract is that of [`GlobalAlloc::realloc`] for mimalloc.
+#[cold]
+pub(super) unsafe fn resize(memory: *mut u8, layout: Layout, new_size: usize) -> *mut u8 {
+    // SAFETY: the caller guarantees a block of mimalloc with `layout`, and a valid new layout. The new block is larger, and distinct.
+    unsafe {
+        if new_size <= mi_usable_size(memory.cast()) {
+            return MiMalloc.realloc(memory, layout, new_size);
+        }
+        let moved = MiMalloc.alloc(Layout::from_size_align_unchecked(new_size, layout.align()));
+        if moved.is_null() {
+            return moved;
+        }
+        let mut old = Block(memory, layout);
+        for at in (0..layout.size()).step_by(STEP_BYTES) {
+            moved.add(at).copy_from_nonoverlapping(memory.add(at), STEP_BYTES.min(layout.size() - at));
+            old.release_range(at, at + STEP_BYTES);
+        }
+        moved
     }
 }
 
@@ -78,6 +114,14 @@ mod tests {
     use std::mem::ManuallyDrop;
 
     use super::*;
+
+    #[test]
+    fn a_large_block_keeps_its_contents_when_it_moves() {
+        let pattern = || (0..(LARGE_BYTES + STEP_BYTES / 3) as u64 / 8).map(|n| n | 1 << 63);
+        let mut words = Vec::from_iter(pattern());
+        words.reserve_exact(words.len());
+        assert!(words.into_iter().eq(pattern()));
+    }
 
     #[test]
     fn only_whole_pages_within_the_block_are_released() {

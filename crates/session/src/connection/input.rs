@@ -101,9 +101,7 @@ impl Incoming {
             return self.admit_queued(queued);
         }
         let is_first = !self.is_large();
-        if wanted > self.charge.bytes()
-            && !self.budget.fits_host(wanted.saturating_sub(decoder.buffered_bytes()))
-        {
+        if wanted > self.charge.bytes() && !self.budget.fits_host(wanted, decoder.buffered_bytes()) {
             return self.refuse(queued);
         }
         if wanted > self.charge.bytes() && !self.charge.try_set(wanted) {
@@ -131,7 +129,7 @@ impl Incoming {
             return Admission::Admitted;
         }
         // EXEC copies them into a batch.
-        match self.budget.fits_host(queued) && self.charge.try_set(queued) {
+        match self.budget.fits_host(queued, 0) && self.charge.try_set(queued) {
             true => Admission::Admitted,
             false => Admission::Refused,
         }

@@ -197,7 +197,7 @@ impl ReplyMemory for Connection {
         self.output.reserve(waiting, kind)
     }
 
-    fn can_allocate(&self, bytes: usize) -> bool {
-        self.output.budget.fits_host(bytes)
+    fn fits_host(&self, bytes: usize, capacity: usize) -> bool {
+        self.output.budget.fits_host(bytes, capacity)
     }
 }

@@ -151,9 +151,9 @@ impl ReplyMemory for Call {
         }
     }
 
-    fn can_allocate(&self, bytes: usize) -> bool {
+    fn fits_host(&self, bytes: usize, capacity: usize) -> bool {
         // The node's own calls have no client that could ask for less.
-        self.client.is_none() || self.charge.borrow().fits_host(bytes)
+        self.client.is_none() || self.charge.borrow().fits_host(bytes, capacity)
     }
 }
 

@@ -31,6 +31,15 @@ pub(crate) fn not_counted(startup: u64, budget: &Budget, consensus: &Consensus) 
     startup + queued as u64 + log.bytes_cached + log.bytes_indexed + log.bytes_pending
 }
 
+/// Lowers a `maxmemory` that is slightly too high for the host, so that eviction starts before the host is full. A much smaller host is
+/// more likely a wrong setting, which must not evict most keys.
+fn limit_within_host(maxmemory: u64, host: u64, startup: u64, consensus: &Consensus) -> u64 {
+    let log = consensus.log().stats();
+    let room = host
+        .saturating_sub(2 * host_reserve(host, maxmemory) + startup + log.bytes_cached + log.bytes_indexed);
+    if room > maxmemory / 2 { maxmemory.min(room) } else { maxmemory }
+}
+
 /// Returns the callback with which the replica measures the memory of this process.
 pub(crate) fn memory_probe(
     process: &Process,
@@ -49,6 +58,10 @@ pub(crate) fn memory_probe(
         if limit == 0 {
             return Memory { used: in_use, free, is_host_full, ..Memory::default() };
         }
+        let limit = match host.filter(|host| in_use + 2 * host_reserve(*host, limit) > *host) {
+            Some(host) => limit_within_host(limit, host, startup(), &consensus),
+            None => limit,
+        };
         // Writes can outrun the indexes. The estimate is rough, so it counts only where a rebuild might no longer fit.
         let in_use = in_use + index_growth.get().saturating_sub(margin_bytes(limit) / 2);
         let used = if in_use > limit {
@@ -70,7 +83,9 @@ fn host_reserve(host: u64, maxmemory: u64) -> u64 {
 /// Has the budget refuse commands and replies for which the host has no room.
 pub(crate) fn watch_host(budget: &Budget, process: &Process, config: Config) {
     let (in_use, detected) = (process.memory, process.host_memory);
-    budget.watch_host(move || host_memory(&config, detected).map(|host| host.saturating_sub(in_use())));
+    budget.watch_host(move |more| {
+        host_memory(&config, detected).is_none_or(|host| in_use().saturating_add_signed(more) <= host)
+    });
 }
 
 /// `host-memory`, or else what the process has `detected`.

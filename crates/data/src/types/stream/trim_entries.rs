@@ -68,6 +68,16 @@ impl<'a> PendingCursor<'a> {
         Self { next: groups.iter().enumerate().filter_map(first_of).collect(), groups }
     }
 
+    /// Takes one of the groups that have `id` pending, and returns its index.
+    fn take_group(&mut self, id: StreamId) -> Option<usize> {
+        if !self.is_pending(id) {
+            return None;
+        }
+        let Reverse((_, at)) = self.next.pop()?;
+        self.next.extend(self.groups[at].pending_from(id).nth(1).map(|next| Reverse((next.id, at))));
+        Some(at)
+    }
+
     fn is_pending(&mut self, id: StreamId) -> bool {
         while let Some(mut least) = self.next.peek_mut() {
             let Reverse((pending, at)) = *least;
@@ -155,25 +165,38 @@ impl Stream {
     /// Removes the entries of a plan for [`Removable::All`] from the pending entries lists of all groups. Call it before the trim.
     pub fn remove_planned_references(&mut self, plan: &TrimPlan) {
         let Some(ids) = &plan.ids else { return };
-        self.acknowledge_in_all_groups(|stream, group| {
-            let pending = group.pending_from(*ids.start()).map(|pending| pending.id);
-            // As in Redis, the references to entries that were deleted earlier stay.
-            pending.take_while(|id| id <= ids.end()).filter(|id| stream.contains(*id)).collect()
-        });
+        let mut pending = PendingCursor::new(self.groups());
+        if pending.groups.is_empty() {
+            return;
+        }
+
+        // As in Redis, the references to entries that were deleted earlier stay.
+        let mut found = vec![Vec::new(); pending.groups.len()];
+        let entries =
+            self.nodes().flat_map(|node| node.all_entries()).take_while(|entry| entry.id <= *ids.end());
+        for entry in entries.filter(|entry| !entry.is_deleted()) {
+            while let Some(at) = pending.take_group(entry.id) {
+                found[at].push(entry.id);
+            }
+        }
+        self.acknowledge_all(by_name(pending.groups.into_iter().zip(found)));
     }
 
     /// Removes these ids from the pending entries lists of all groups, whether the stream has such entries or not.
     pub fn remove_references(&mut self, ids: &[StreamId]) {
-        self.acknowledge_in_all_groups(|_, group| {
-            ids.iter().copied().filter(|id| group.pending(*id).is_some()).collect()
-        });
+        let pending_of =
+            |group: &Group| ids.iter().copied().filter(|id| group.pending(*id).is_some()).collect();
+        self.acknowledge_all(by_name(self.groups().map(|group| (group, pending_of(group)))));
     }
 
-    fn acknowledge_in_all_groups(&mut self, pending_of: impl Fn(&Self, &Group) -> Vec<StreamId>) {
-        let found =
-            self.groups().map(|group| (group, pending_of(self, group))).filter(|(_, ids)| !ids.is_empty());
-        for (name, ids) in Vec::from_iter(found.map(|(group, ids)| (group.name().to_vec(), ids))) {
+    fn acknowledge_all(&mut self, ids_by_group: Vec<(Vec<u8>, Vec<StreamId>)>) {
+        for (name, ids) in ids_by_group {
             self.modify_group(&name, |group| ids.iter().for_each(|id| _ = group.acknowledge(*id)));
         }
     }
+}
+
+/// The names of the groups that have IDs, with those IDs.
+fn by_name<'a>(found: impl Iterator<Item = (&'a Group, Vec<StreamId>)>) -> Vec<(Vec<u8>, Vec<StreamId>)> {
+    found.filter(|(_, ids)| !ids.is_empty()).map(|(group, ids)| (group.name().to_vec(), ids)).collect()
 }

@@ -58,8 +58,8 @@ pub trait ReplyMemory {
     /// Decides whether the buffer may grow to `bytes`, and accounts for them.
     fn reserve(&self, bytes: usize, kind: ReplyKind) -> Reservation;
 
-    /// Whether the host has room for a new buffer of `bytes`, beside the present one.
-    fn can_allocate(&self, bytes: usize) -> bool;
+    /// Whether the host has room for `bytes` in a buffer that now has this capacity. Unused capacity is not resident.
+    fn fits_host(&self, bytes: usize, capacity: usize) -> bool;
 }
 
 impl Out<'_> {
@@ -69,9 +69,7 @@ impl Out<'_> {
         let Some(memory) = self.memory else {
             return if bytes <= self.end { Reservation::Granted } else { Reservation::OverLimit };
         };
-        let (needed, capacity) = (bytes.saturating_add(REFUSABLE_BYTES), self.buf.capacity());
-        // A vector at least doubles its capacity.
-        if bytes > DRAFT_BYTES && needed > capacity && !memory.can_allocate(needed.max(2 * capacity)) {
+        if bytes > DRAFT_BYTES && !memory.fits_host(bytes, self.buf.capacity()) {
             return Reservation::Overloaded;
         }
         match memory.reserve(bytes, kind) {
