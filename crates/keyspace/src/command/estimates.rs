@@ -14,6 +14,7 @@ use super::cost::{Inputs, total_len};
 use super::types::bitmaps::field::written_bits;
 use super::{Group, Props, group_of};
 use crate::state::budget::Charge;
+pub(crate) use crate::state::budget::{BYTES_PER_STEP, SORT_STEPS};
 use crate::state::contents::COPIED_BYTES_MAX;
 use crate::state::keyspace::Keyspace;
 
@@ -21,10 +22,7 @@ use crate::state::keyspace::Keyspace;
 pub(crate) const LOOKUP_STEPS: u64 = 4;
 /// The work of adding one member to a new set.
 const INSERT_STEPS: u64 = 12;
-/// The work of sorting one member, and of adding it to a new sorted set.
-pub(crate) const SORT_STEPS: u64 = 32;
-/// One step copies, hashes or compares this many bytes.
-pub(crate) const BYTES_PER_STEP: u64 = 32;
+
 /// The most memory that one step of a JSON path takes.
 pub(crate) const PATH_STEP_BYTES: u64 = 32;
 /// The memory of a member in a vector, with the spare capacity and the buffer of a sort.

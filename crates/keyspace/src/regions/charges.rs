@@ -11,10 +11,8 @@ use crate::command::cost::{Inputs, total_len};
 use crate::command::invoke::context::WriteCtx;
 use crate::command::{Change, Command, CostKind, Flags, Region, Repeat};
 use crate::state::regions::history::{EFFECT_BYTES, HISTORY_BYTES};
-use crate::state::regions::recorder::EffectMemory;
+use crate::state::regions::recorder::{EFFECT_COPIES, EffectMemory};
 
-/// The bytes of an effect are in a history, in the open changeset, and in the closed one.
-pub(crate) const EFFECT_COPIES: u64 = 3;
 /// One step derives and copies effects that take this much memory.
 const BYTES_PER_STEP: u64 = 8;
 /// The work of comparing the old and the new form of a stream or a queue, apart from their differences.

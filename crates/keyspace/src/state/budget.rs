@@ -15,6 +15,11 @@ use super::keyspace::Keyspace;
 use super::memory_stamp::MemoryStamp;
 use super::request_limits::Limits;
 
+/// The work of sorting one member, and of adding it to a new sorted set.
+pub(crate) const SORT_STEPS: u64 = 32;
+/// One step copies, hashes or compares this many bytes.
+pub(crate) const BYTES_PER_STEP: u64 = 32;
+
 /// The memory of a key without its name and its value, including the record that it was written.
 const KEY_BYTES: u64 = 160;
 /// The written keys are measured again after this part of the limit has been charged, so that measuring takes amortized constant time.

@@ -25,8 +25,8 @@ use smallvec::{SmallVec, smallvec};
 use super::events::NotifyFlags;
 use super::keyspace::{Expiry, Keyspace, Meta};
 use super::users::NODE_USER;
-use crate::command::estimates::{BYTES_PER_STEP, SORT_STEPS};
-use crate::regions::charges::EFFECT_COPIES;
+use crate::state::budget::{BYTES_PER_STEP, SORT_STEPS};
+use crate::state::regions::recorder::EFFECT_COPIES;
 
 /// The prefix of the replicated settings that define captures.
 pub(crate) const PREFIX: &str = "capture.";
@@ -50,6 +50,7 @@ pub(crate) const ORIGIN_BACKLOG_FULL: CommandError =
 
 /// A database and a key.
 type DbKey = (usize, Box<[u8]>);
+type DbKeyRef<'a> = (usize, &'a [u8]);
 
 type Words<'a> = SmallVec<[Cow<'a, [u8]>; 8]>;
 
@@ -59,7 +60,7 @@ type NamedValue = (&'static str, Vec<u8>);
 /// What reading the values for the records of some changes remembers.
 struct Values<'a> {
     /// The last key that was read. A script may have changed it many times, and each of its records has the same value.
-    last: Option<((usize, &'a [u8]), Option<NamedValue>)>,
+    last: Option<(DbKeyRef<'a>, Option<NamedValue>)>,
     /// The work that has not been charged yet.
     steps: u64,
     /// Once the request has taken this many steps, no further value is read.

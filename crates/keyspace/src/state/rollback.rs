@@ -29,6 +29,9 @@ use super::users::Acl;
 /// The memory of the undo records for a key that is created or deleted, without its name.
 const EXISTENCE_CHANGE_BYTES: u64 = 96;
 
+/// The number of a database, and at its first swap its WATCH versions and its `swapped_version`.
+type SwappedDatabase = (usize, Option<(WatchVersions, u64)>);
+
 /// The state before one change.
 #[derive(Debug)]
 enum UndoRecord {
@@ -54,8 +57,8 @@ enum UndoRecord {
         hash: u64,
         version: u64,
     },
-    /// Two databases were swapped: the number of each, and at its first swap its WATCH versions and its `swapped_version`.
-    Swap(Box<[(usize, Option<(WatchVersions, u64)>); 2]>),
+    /// Two databases were swapped.
+    Swap(Box<[SwappedDatabase; 2]>),
     Library {
         name: String,
         library: Option<Library>,

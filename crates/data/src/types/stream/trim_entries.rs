@@ -150,7 +150,7 @@ impl Stream {
         // From the back, so that the removal of a node leaves the remaining indexes valid.
         for node in plan.nodes.iter().rev() {
             match &node.places {
-                None => _ = self.remove_node(node.index),
+                None => self.remove_node(node.index),
                 Some(places) => self.modify_node(node.index, |stored| stored.delete(places)),
             }
         }

@@ -17,6 +17,9 @@ use crate::state::key::Key;
 use crate::state::keyspace::Keyspace;
 use crate::state::table::Record;
 
+/// The bytes of an effect are in a history, in the open changeset, and in the closed one.
+pub(crate) const EFFECT_COPIES: u64 = 3;
+
 /// A key that has changed.
 #[derive(Clone, Debug)]
 pub(crate) struct Touched {
