@@ -119,6 +119,19 @@ fn a_command_beyond_a_limit_is_not_applied() {
 }
 
 #[test]
+fn the_search_in_a_large_compact_encoding_is_charged() {
+    let mut pair = Pair::new(&[("hash-max-listpack-entries", 1_000_000), ("request-steps-max", 1_000_000)]);
+    let pairs = |count: usize| String::from_iter((0..count).map(|n| format!(" f{n} v")));
+    assert_eq!(pair.run(&format!("HSET h{}", pairs(5000))), NO_STEPS);
+    assert_eq!(pair.run(&format!("HSET h{}", pairs(500))), "500");
+
+    let lookups = format!("HDEL h{}", " missing".repeat(5000));
+    assert_eq!(pair.run(&lookups), NO_STEPS);
+    assert!(pair.run(&format!("SET first 1; {lookups}")).starts_with(DISCARDED));
+    assert_eq!(pair.run("DBSIZE"), "1");
+}
+
+#[test]
 fn a_script_is_ended_at_the_memory_limit_and_keeps_its_writes() {
     let mut pair = Pair::new(&[("request-memory-max", 4 * MB)]);
     assert_eq!(
@@ -249,8 +262,8 @@ pub(crate) fn a_script_pays_the_same_in_a_dedicated_interpreter() {
     let mut pair = Pair::new(&[("script-steps-max", 5_000_000)]);
     pair.add_sets();
     pair.run("SETBIT large 140000000 1");
-    // A reply of more than 16 MB makes the run start again. The calls before it take most of the budget.
-    let calls = "for~i=1,70~do~redis.call('SINTERCARD',2,'a','b')~end";
+    // A reply of more than 16 MB makes the run start again. The script fits into its budget only without the calls before it.
+    let calls = "for~i=1,35~do~redis.call('SINTERCARD',2,'a','b')~end";
     let reply = pair.run(&format!("EVAL {calls}~redis.call('GET','large')~{calls} 0"));
     assert!(reply.contains("(script-steps-max)"), "{reply}");
 }

@@ -12,7 +12,7 @@ use quorate_data::value::Value;
 
 use super::cost::{Inputs, total_len};
 use super::types::bitmaps::field::written_bits;
-use super::{Group, Props, group_of};
+use super::{BeginSearch, Flags, Group, KeySpec, Props, group_of};
 use crate::state::budget::Charge;
 pub(crate) use crate::state::budget::{BYTES_PER_STEP, SORT_STEPS};
 use crate::state::contents::COPIED_BYTES_MAX;
@@ -297,14 +297,16 @@ pub(crate) fn populate(inputs: &Inputs<'_>) -> Charge {
     Charge { steps: count.saturating_mul(SORT_STEPS), stored, temporary: 0 }
 }
 
-/// The further work of looking up each argument in a hash, a set or a sorted set whose compact encoding has no index. Only scripts pay
-/// for it: elsewhere the size of an entry limits the lookups.
+/// The further work of looking up each argument in a hash, a set or a sorted set whose compact encoding has no index. The parameters allow
+/// such an encoding for any number of members, so one command could otherwise take quadratic time.
 #[inline]
 pub(crate) fn compact_search_steps(inputs: &Inputs<'_>) -> u64 {
     /// One step compares this many members.
     const MEMBERS_PER_STEP: u64 = 2;
     /// Less work is not worth a lookup of the key.
     const STEPS_MIN: u64 = 600;
+    /// Filling an encoding up to this many members is not charged. That includes the default limits.
+    const ADDED_MEMBERS_FREE: usize = 512;
     let rules = &inputs.keyspace.settings.rules;
     let members_max = match inputs.command.group {
         Group::Hash => rules.hash_entries_max,
@@ -313,11 +315,24 @@ pub(crate) fn compact_search_steps(inputs: &Inputs<'_>) -> u64 {
         _ => return 0,
     };
     let lookups = inputs.args.len().saturating_sub(2) as u64;
-    if lookups * members_max as u64 / MEMBERS_PER_STEP < STEPS_MIN {
+    if lookups * members_max as u64 / MEMBERS_PER_STEP < STEPS_MIN
+        || !inputs.keyspace.level().charges_commands
+    {
         return 0;
     }
-    let compact = inputs.get(inputs.args[1]).filter(|value| value.encoding() == "listpack");
-    compact.map_or(0, |value| lookups * value.member_count() as u64 / MEMBERS_PER_STEP)
+    // Only a declared key has the same value in a speculative execution.
+    if !matches!(inputs.command.keys.first(), Some(KeySpec { begin: BeginSearch::Index(1), .. })) {
+        return 0;
+    }
+
+    let members = match inputs.get(inputs.args[1]) {
+        Some(value) if value.encoding() != "listpack" => return 0,
+        value => value.map_or(0, |value| value.member_count() as u64),
+    };
+    // A write also searches the members that it has added, on average half of them. Most members take two words.
+    let adds_many = members_max > ADDED_MEMBERS_FREE && inputs.command.flags.contains(Flags::DENYOOM);
+    let added = if adds_many { (lookups / 2).min(members_max as u64) } else { 0 };
+    (lookups * members + added * added / 2) / MEMBERS_PER_STEP
 }
 
 /// The work of parsing and adding these numbers with extended precision. Only a long number or a large exponent needs big integers.

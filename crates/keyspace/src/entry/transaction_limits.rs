@@ -12,7 +12,7 @@ use quorate_inject::{Bug, is_injected};
 use super::apply::{Host, NoHost, Replies};
 use super::batch::Step;
 use crate::command::reply::{REPLY_TOO_LARGE, Reply};
-use crate::command::{Command, CostKind, KeyFlags, flags_by_arguments};
+use crate::command::{Command, CostKind, Group, KeyFlags, flags_by_arguments};
 use crate::state::budget::{Charge, Enforcement, Exceeded};
 use crate::state::change_capture::VALUE_BYTES_MAX;
 use crate::state::keyspace::Keyspace;
@@ -24,6 +24,8 @@ const SCANS_MAX: usize = 64;
 #[derive(Clone, Copy, Default)]
 pub(super) struct Forecast {
     arguments: Charge,
+    /// The words that may be searched in a compact encoding.
+    searched_words: u64,
     /// The commands whose work grows with their key.
     scans: usize,
     /// A command may need any amount of work or memory.
@@ -34,6 +36,9 @@ impl Forecast {
     pub(super) fn note(&mut self, command: &Command, args: &[&[u8]]) {
         let charge = command.cost.of_arguments(args);
         self.arguments.steps += charge.steps;
+        if matches!(command.group, Group::Hash | Group::Set | Group::SortedSet | Group::Geo) {
+            self.searched_words += args.len() as u64;
+        }
         self.arguments.stored += charge.stored;
         match command.cost.kind {
             // The options of SET can make it return or digest the old value.
@@ -87,11 +92,16 @@ impl Keyspace {
         // Each capture may copy each write, or the value that it has changed.
         let captured = forecast.arguments.stored + (steps * VALUE_BYTES_MAX) as u64;
         let stored = forecast.arguments.stored + self.capture_count() as u64 * captured;
+
+        let rules = &self.settings.rules;
+        let members_max =
+            rules.hash_entries_max.max(rules.set_entries_max).max(rules.zset_entries_max) as u64;
+        let steps = forecast.arguments.steps + forecast.searched_words * members_max;
         // In a region, the effects of a short command can be as large as its key.
         !forecast.is_unbounded
             && self.regions().is_none()
             && forecast.scans <= SCANS_MAX
-            && self.budget.certainly_fits(Charge { stored, ..forecast.arguments })
+            && self.budget.certainly_fits(Charge { steps, stored, temporary: 0 })
     }
 
     /// Executes steps of which none may be refused.

@@ -393,6 +393,10 @@ impl Keyspace {
                 self.end_capture(capture.db, &capture.key);
             }
         }
+        if values.last.is_some() {
+            // A dump is built before its size is known, and then compressed.
+            self.budget.note_temporary(4 * VALUE_BYTES_MAX as u64);
+        }
         self.end_command();
         // Writes to the target keys are not captured themselves.
         let cdc = &mut self.events.cdc;

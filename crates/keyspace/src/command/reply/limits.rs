@@ -73,9 +73,7 @@ impl Out<'_> {
             return Reservation::Overloaded;
         }
         match memory.reserve(bytes, kind) {
-            Reservation::Granted
-                if bytes <= DRAFT_BYTES || self.buf.try_reserve(more + REFUSABLE_BYTES).is_ok() =>
-            {
+            Reservation::Granted if bytes <= DRAFT_BYTES || self.allocate(more + REFUSABLE_BYTES) => {
                 self.end = bytes + REFUSABLE_BYTES;
                 Reservation::Granted
             }
@@ -84,10 +82,24 @@ impl Out<'_> {
         }
     }
 
+    /// Grows a large buffer by at least a quarter. Doubling would leave much capacity unused, which counts as memory in use.
+    fn allocate(&mut self, more: usize) -> bool {
+        let has_room = self.buf.capacity() - self.buf.len() >= more;
+        has_room || self.buf.try_reserve_exact(more.max(self.buf.capacity() / 4)).is_ok()
+    }
+
     /// Makes room for the next part of a reply. Returns whether there is any.
     #[cold]
     pub(super) fn grow(&mut self, more: usize) -> bool {
         self.reserve(more, ReplyKind::Part) == Reservation::Granted
+    }
+
+    /// Whether the complete buffer is within the limits of its owner. It needs no further memory, so the host has no say.
+    fn may_keep(&self) -> bool {
+        let bytes = self.buf.len();
+        self.memory.map_or(bytes <= self.end, |memory| {
+            memory.reserve(bytes, ReplyKind::Part) == Reservation::Granted
+        })
     }
 
     /// Replaces everything from `start` on, and frees its memory.
@@ -122,7 +134,7 @@ impl<'a> Reply<'a> {
         let (is_too_large, is_truncated) = (self.is_too_large(), self.is_truncated());
         let Some(out) = &mut self.out else { return true };
         // Small replies add up too. A short one is kept, because it may report the outcome of a write.
-        let fits = !is_truncated && out.grow(0);
+        let fits = !is_truncated && out.may_keep();
         if is_too_large || is_truncated || !fits && out.buf.len() - start > 1024 {
             out.replace(start, &REPLY_TOO_LARGE);
         }

@@ -23,6 +23,9 @@ pub(crate) fn qpop_group(args: &[Box<[u8]>]) -> Option<&[u8]> {
     pairs.iter().find(|[option, _]| is(option, "GROUP")).map(|[_, group]| &**group)
 }
 
+/// The memory for taking one job, until its reply is written.
+const CLAIM_BYTES: u64 = 512;
+
 /// `QPOP key ms [GROUP name] [COUNT n] [BLOCK ms] [REQUEST id]`
 pub(crate) fn qpop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let key = ctx.arg(1);
@@ -52,6 +55,7 @@ pub(crate) fn qpop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         return Ok(());
     }
     let available = ctx.get_queue(key)?.map_or(0, |queue| queue.available(group, now));
+    ctx.keyspace.budget.note_temporary(count.min(available) as u64 * CLAIM_BYTES);
     let tokens: Vec<u64> = (0..count.min(available)).map(|_| ctx.keyspace.next_fencing_token()).collect();
     let mut taken = Vec::new();
     if available > 0
