@@ -215,9 +215,10 @@ def internal_error(page):
     discard_as_printed(page, nodes, FATAL)
     assert page.quotes("the previous run", nodes[0].log())
 
+    discarded = named_request(nodes[0].log())
     with nodes[0].connect() as connection:
         connection.send("SET", key, FATAL)
-        request = crash_loop(nodes, known=[named_request(nodes[0].log())])
+        request = crash_loop(nodes, known=[discarded])
     crashed = nodes[0]
     assert page.step("systemctl stop").count("last entry") == 3
     page.host = crashed.on

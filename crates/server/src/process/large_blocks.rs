@@ -1,4 +1,4 @@
-//! Returns very large blocks to the kernel as soon as they are freed or moved, mostly on a thread of their own.
+//! Returns very large blocks to the kernel as soon as they are freed or grow, mostly on a thread of their own.
 //!
 //! mimalloc returns free pages to the kernel within some later call, on any thread. For a few large values that takes longer than an election
 //! timeout (R20). Until that call they stay resident, although `used_memory` shows them as free.
@@ -63,6 +63,8 @@ impl Drop for Block {
 
 /// Starts the thread. Until then, callers free their own blocks.
 pub(crate) fn start() -> io::Result<()> {
+    // The first call may allocate, which the allocator must not do.
+    let _cached = rustix::param::page_size();
     let (sender, blocks) = mpsc::sync_channel::<Block>(QUEUED_MAX);
     let run = move || blocks.into_iter().for_each(|mut block| block.release_pages());
     thread::Builder::new().name("memory-free".to_owned()).spawn(run)?;

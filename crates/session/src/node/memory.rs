@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use quorate_cluster::config::{BytesOrPercent, Config, OutputLimit, OutputLimits};
 use quorate_env::{Budget, MemoryUse};
-use quorate_keyspace::{Keyspace, Retained};
+use quorate_keyspace::{EvictionPolicy, Keyspace, Retained};
 use quorate_replica::{Consensus, Memory, MemoryProbe};
 use tokio::sync::Notify;
 
@@ -59,8 +59,10 @@ pub(crate) fn memory_probe(
             return Memory { used: in_use, free, is_host_full, ..Memory::default() };
         }
         let limit = match host.filter(|host| in_use + 2 * host_reserve(*host, limit) > *host) {
-            Some(host) => limit_within_host(limit, host, startup(), &consensus),
-            None => limit,
+            Some(host) if config.maxmemory_policy() != EvictionPolicy::NoEviction => {
+                limit_within_host(limit, host, startup(), &consensus)
+            }
+            _ => limit,
         };
         // Writes can outrun the indexes. The estimate is rough, so it counts only where a rebuild might no longer fit.
         let in_use = in_use + index_growth.get().saturating_sub(margin_bytes(limit) / 2);

@@ -27,7 +27,8 @@ pub(super) const MEMORY: &[Parameter] = &[
         "Sets the memory that this node may use. 0 means the least of the host's memory, the cgroup limit, and 75 % of the limits \
          `RLIMIT_DATA` and `RLIMIT_AS`. The leader derives the default of `request-memory-max` from it. Commands that may need \
          memory are rejected with `-OOM` once the leader has less than its reserve left: 10 %, raised to 256 MB or 25 %, whichever is \
-         less, or 5 % with `maxmemory`. Set it if nodes share a host. If the hosts differ, \
+         less, or 5 % with `maxmemory`. Eviction starts at 90 %, also somewhat below `maxmemory`. Set it if nodes share a host. \
+         If the hosts differ, \
          set it on every node to the memory of the smallest one.",
     ),
     cluster("request-memory-max", bytes(0, i64::MAX), "0").doc(
