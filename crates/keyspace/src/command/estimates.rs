@@ -12,7 +12,7 @@ use quorate_data::value::Value;
 
 use super::cost::{Inputs, total_len};
 use super::types::bitmaps::field::written_bits;
-use super::{BeginSearch, Flags, Group, KeySpec, Props, group_of};
+use super::{BeginSearch, Command, Flags, Group, KeySpec, Props, group_of};
 use crate::state::budget::Charge;
 pub(crate) use crate::state::budget::{BYTES_PER_STEP, SORT_STEPS};
 use crate::state::contents::COPIED_BYTES_MAX;
@@ -297,9 +297,15 @@ pub(crate) fn populate(inputs: &Inputs<'_>) -> Charge {
     Charge { steps: count.saturating_mul(SORT_STEPS), stored, temporary: 0 }
 }
 
+/// Whether a command may search a compact encoding.
+#[inline(always)]
+pub(crate) fn may_search_compact(command: &Command) -> bool {
+    matches!(command.group, Group::Hash | Group::Set | Group::SortedSet | Group::Geo)
+}
+
 /// The further work of looking up each argument in a hash, a set or a sorted set whose compact encoding has no index. The parameters allow
 /// such an encoding for any number of members, so one command could otherwise take quadratic time.
-#[inline]
+#[inline(never)]
 pub(crate) fn compact_search_steps(inputs: &Inputs<'_>) -> u64 {
     /// One step compares this many members.
     const MEMBERS_PER_STEP: u64 = 2;

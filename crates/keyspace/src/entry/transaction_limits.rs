@@ -11,8 +11,9 @@ use quorate_inject::{Bug, is_injected};
 
 use super::apply::{Host, NoHost, Replies};
 use super::batch::Step;
+use crate::command::estimates::may_search_compact;
 use crate::command::reply::{REPLY_TOO_LARGE, Reply};
-use crate::command::{Command, CostKind, Group, KeyFlags, flags_by_arguments};
+use crate::command::{Command, CostKind, KeyFlags, flags_by_arguments};
 use crate::state::budget::{Charge, Enforcement, Exceeded};
 use crate::state::change_capture::VALUE_BYTES_MAX;
 use crate::state::keyspace::Keyspace;
@@ -36,7 +37,7 @@ impl Forecast {
     pub(super) fn note(&mut self, command: &Command, args: &[&[u8]]) {
         let charge = command.cost.of_arguments(args);
         self.arguments.steps += charge.steps;
-        if matches!(command.group, Group::Hash | Group::Set | Group::SortedSet | Group::Geo) {
+        if may_search_compact(command) {
             self.searched_words += args.len() as u64;
         }
         self.arguments.stored += charge.stored;

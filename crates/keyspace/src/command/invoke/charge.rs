@@ -8,7 +8,7 @@ use quorate_inject::{Bug, is_injected};
 
 use super::context::ReadCtx;
 use crate::command::cost::{Inputs, total_len};
-use crate::command::estimates::{PATH_STEP_BYTES, compact_search_steps};
+use crate::command::estimates::{PATH_STEP_BYTES, compact_search_steps, may_search_compact};
 use crate::command::reply::Reply;
 use crate::command::{Command, CostKind, Flags, Nested};
 use crate::state::budget::{Charge, Exceeded};
@@ -64,9 +64,10 @@ impl Keyspace {
         args: &[&[u8]],
         reply: &mut Reply<'_>,
     ) -> Result<Before, Exceeded> {
-        let inputs = Inputs { keyspace: self, command, db, args };
-        let mut charge = estimate(&inputs, reply);
-        charge.steps += compact_search_steps(&inputs);
+        let mut charge = estimate(&Inputs { keyspace: self, command, db, args }, reply);
+        if may_search_compact(command) {
+            charge.steps += compact_search_steps(&Inputs { keyspace: self, command, db, args });
+        }
         // An internal command repeats a decision that is already made. So may ONCE, and the command that it wraps is charged itself.
         self.charge(charge, || command.flags.contains(Flags::INTERNAL) || command.nested == Nested::Once)?;
         if matches!(command.cost.kind, CostKind::Estimated(_)) {
