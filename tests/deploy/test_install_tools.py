@@ -83,6 +83,12 @@ def test_actionlint_comes_from_conda_forge_unless_the_machine_has_it(machine):
     assert "actionlint" not in install(machine, "--dry-run")
 
 
+def test_the_control_plane_is_installed_only_on_request(machine):
+    write_program(machine / "bin" / "micromamba", "#!/bin/sh\n")
+    assert "Kubernetes" not in install(machine, "--dry-run")
+    assert "to install: the control plane of Kubernetes and etcd, from conda-forge" in install(machine, "--dry-run", "kubernetes")
+
+
 SKIPPING_TESTS = """
 import pytest
 
