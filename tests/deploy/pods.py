@@ -1,18 +1,22 @@
 """A stand-in for Kubernetes: it runs what the pods of a rendered chart run, as processes on loopback.
 
-Each pod has its own directory for the paths that it mounts, and a port in place of its DNS name. A mock API server reports the size of the StatefulSet.
+Each pod has its own directory for the paths that it mounts, and a port in place of its DNS name. A mock API server reports the size of the StatefulSet
+and the state of the pods. control_plane.py runs the same pods under the real controllers.
 """
 
 import base64
+import contextlib
 import http.server
 import json
 import os
 import re
 import shutil
+import signal
 import ssl
 import subprocess
 import sys
 import threading
+import time
 import urllib.error
 import urllib.request
 
@@ -62,8 +66,11 @@ class Pod:
         self.data = self.root / "data"
         self.root.mkdir()
         self.process = self.template = self.environment = None
+        self.hook = self.deleted_at = self.host = None
+        self.is_signalled = False
 
     def mapped(self, text):
+        text = text.replace("/tmp/stop-", f"{self.root}/stop-").replace(":9379/", f":{self.port + HTTP_OFFSET}/")
         text = text.replace("/etc/quorate", f"{self.root}/etc/quorate").replace(" /data", f" {self.data}")
         return text.replace(ACCOUNT, str(self.release.account)).replace("tls-port = 6380", f"tls-port = {self.tls_port}")
 
@@ -84,16 +91,16 @@ class Pod:
                 path.with_suffix(".new").write_bytes(content)
                 path.with_suffix(".new").replace(path)
 
-    def start(self):
+    def start(self, template=None):
         release = self.release
-        self.template = release.statefulset["template"]
+        self.template = template or release.statefulset["template"]
         self.data.mkdir(exist_ok=True)
         self.mount()
         (container,) = self.template["spec"]["containers"]
         self.environment = release.environment | {"HOSTNAME": self.name, "IMAGE": release.image}
         for variable in container["env"]:
-            if variable["valueFrom"] == {"fieldRef": {"fieldPath": "status.podIPs"}}:
-                self.environment[variable["name"]] = "127.0.0.1"
+            if field := variable["valueFrom"].get("fieldRef"):
+                self.environment[variable["name"]] = {"status.podIPs": "127.0.0.1", "spec.nodeName": self.host}[field["fieldPath"]]
                 continue
             source = variable["valueFrom"]["secretKeyRef"]
             self.environment[variable["name"]] = release.secrets[source["name"]][source["key"]].decode()
@@ -105,20 +112,65 @@ class Pod:
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
-    def begin_delete(self):
+    def begin_delete(self, *edits):
+        """Starts the preStop hook, with each (old, new) of `edits` replaced. The node runs until `poll_delete` finds that the hook has returned."""
+        self.deleted_at = time.time()
         hook = self.template["spec"]["containers"][0].get("lifecycle", {}).get("preStop")
         if hook:
-            self.execute(*hook["exec"]["command"])
-        self.process.terminate()
+            line = [self.mapped(word).replace("node_pid=1\n", f"node_pid={self.process.pid}\n") for word in hook["exec"]["command"]]
+            for old, new in edits:
+                assert any(old in word for word in line), old
+                line = [word.replace(old, new) for word in line]
+            with (self.root / "log.txt").open("ab") as log:
+                self.hook = subprocess.Popen(line, env=self.environment, stdout=log, stderr=log, start_new_session=True)
 
-    def finish_delete(self):
-        # 3: the node has learned of its removal from the other members.
-        assert self.process.wait(self.template["spec"]["terminationGracePeriodSeconds"]) in (0, 3), self.log()
-        self.process = None
+    def poll_delete(self):
+        """One step of the kubelet. Returns whether the pod is gone."""
+        if self.process.poll() is not None:
+            # 3: the node has learned of its removal from the other members.
+            assert self.process.returncode in (0, 3), self.log()
+            self.remove()
+            return True
+        assert time.time() - self.deleted_at < self.template["spec"]["terminationGracePeriodSeconds"], f"{self.name} has outlived its grace period"
+        if not self.is_signalled and (not self.hook or self.hook.poll() is not None):
+            assert not self.hook or self.hook.returncode == 0, self.log()
+            self.is_signalled = True
+            self.process.terminate()
+        return False
+
+    def remove(self):
+        """Ends every process of the container, and empties its /tmp."""
+        if self.hook:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(self.hook.pid, signal.SIGKILL)
+            self.hook.wait()
+        if self.process:
+            self.process.kill()
+            self.process.wait()
+        for path in self.root.glob("stop-*"):
+            path.unlink()
+        self.process = self.hook = self.deleted_at = None
+        self.is_signalled = False
 
     def delete(self):
         self.begin_delete()
-        self.finish_delete()
+        eventually(self.poll_delete, f"{self.name} has stopped", timeout=120)
+
+    def stop_reason(self):
+        """What the preStop hook waits for."""
+        with contextlib.suppress(FileNotFoundError):
+            return (self.root / "stop-reason").read_text().strip()
+
+    def as_object(self):
+        """What the API reports of the pod, or None if there is no pod."""
+        process, deleted_at = self.process, self.deleted_at
+        if not process:
+            return None
+        metadata = {"name": self.name}
+        if deleted_at:
+            grace = self.template["spec"]["terminationGracePeriodSeconds"]
+            metadata |= {"deletionTimestamp": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(deleted_at + grace)), "deletionGracePeriodSeconds": grace}
+        return {"metadata": metadata, "status": {"conditions": [{"type": "Ready", "status": str(self.passes_probe())}]}}
 
     def log(self):
         return "\n".join(line for line in (self.root / "log.txt").read_text().splitlines() if " WARN openraft::" not in line)
@@ -129,6 +181,9 @@ class Pod:
 
     def is_ready(self):
         assert self.process.poll() is None, f"{self.name} has exited"
+        return self.passes_probe()
+
+    def passes_probe(self):
         try:
             return bool(self.get(self.template["spec"]["containers"][0]["readinessProbe"]["httpGet"]["path"]))
         except (urllib.error.URLError, OSError):
@@ -155,11 +210,11 @@ class Release:
         (root / "bin").mkdir()
         (root / "bin" / "quorate").write_text(SHIM.format(python=sys.executable, ports=self.ports))
         (root / "bin" / "quorate").chmod(0o755)
-        self.api = self.serve_api()
+        api_port = self.serve_api()
         self.environment = TIMING | {
             "PATH": f"{root}/bin:{os.environ['PATH']}",
             "KUBERNETES_SERVICE_HOST": "127.0.0.1",
-            "KUBERNETES_SERVICE_PORT": str(self.api.server_port),
+            "KUBERNETES_SERVICE_PORT": str(api_port),
             "QUORATE_SHARDS": str(shards),
             "QUORATE_SHUTDOWN_DRAIN": "0",
         }
@@ -168,15 +223,31 @@ class Release:
         release = self
 
         class Api(http.server.BaseHTTPRequestHandler):
+            protocol_version, wbufsize = "HTTP/1.1", -1
+
             def do_GET(self):
-                match = re.fullmatch(r"/apis/(\w+)/v1/namespaces/prod/(\w+)/([\w-]+)/(\w+)", self.path)
-                if not match or self.headers["Authorization"] != f"Bearer {TOKEN}" or not release.may_get(*match.groups()):
-                    return self.send_error(403)
-                # The API omits a size of 0, and indents its answer for curl.
-                spec = {"replicas": release.replicas} if release.replicas else {}
-                self.send_response(200)
+                match = re.fullmatch(r"/(?:api|apis/(\w+))/v1/namespaces/prod/(\w+)/([\w-]+)(/scale)?(\?pretty=false)?", self.path)
+                if self.headers["Authorization"] != f"Bearer {TOKEN}":
+                    return self.reply(401)
+                if not match:
+                    return self.reply(403)
+                group, resource, name, subresource, is_compact = match.groups("")
+                if not release.may_get(group, resource + subresource, name):
+                    return self.reply(403)
+                if resource == "pods":
+                    found = next((pod.as_object() for pod in release.all_pods if pod.name == name), None)
+                else:
+                    # The API omits a size of 0.
+                    found = {"spec": {"replicas": release.replicas} if release.replicas else {}, "status": {"replicas": PODS_MAX}}
+                self.reply(200 if found else 404, found, is_compact)
+
+            def reply(self, code, body=None, is_compact=True):
+                # The API indents its answer for curl.
+                text = json.dumps(body or {"kind": "Status"}, **({"separators": ",:"} if is_compact else {"indent": 2})) + "\n"
+                self.send_response(code)
+                self.send_header("Content-Length", str(len(text)))
                 self.end_headers()
-                self.wfile.write(json.dumps({"kind": "Scale", "spec": spec, "status": {"replicas": PODS_MAX}}, indent=2).encode())
+                self.wfile.write(text.encode())
 
             def send_response(self, code, message=None):
                 super().send_response_only(code, message)
@@ -188,22 +259,24 @@ class Release:
         server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Api)
         server.socket = context.wrap_socket(server.socket, server_side=True)
         threading.Thread(target=server.serve_forever, args=(0.1,)).start()
-        return server
+        self.api = server
+        return server.server_port
 
-    def may_get(self, group, resource, name, subresource):
+    def may_get(self, group, resource, name):
         """Whether the rendered roles allow the pods' service account this request."""
         account = {"kind": "ServiceAccount", "name": self.statefulset["template"]["spec"].get("serviceAccountName"), "namespace": "prod"}
         bindings = [part for (kind, _), part in self.objects.items() if kind == "RoleBinding" and account in part["subjects"]]
         rules = [rule for binding in bindings for rule in self.objects["Role", binding["roleRef"]["name"]]["rules"]]
-        return {"apiGroups": [group], "resources": [f"{resource}/{subresource}"], "resourceNames": [name], "verbs": ["get"]} in rules
+        return any((rule["apiGroups"], rule["resources"], rule["verbs"]) == ([group], [resource], ["get"]) and name in rule["resourceNames"] for rule in rules)
 
     def close(self):
         self.api.shutdown()
         self.api.server_close()
+        self.remove_pods()
+
+    def remove_pods(self):
         for pod in self.all_pods:
-            if pod.process:
-                pod.process.kill()
-                pod.process.wait()
+            pod.remove()
             if pod.template:
                 print(f"--- {pod.name}\n{pod.log()[-5000:]}")
 
@@ -230,21 +303,31 @@ class Release:
         self.reconcile()
 
     def reconcile(self):
-        """What the StatefulSet controller does with the policy Parallel: it scales in one step, and updates one pod at a time from the top."""
+        eventually(self.step, "all pods are up to date and ready", timeout=240)
+
+    def step(self, held=()):
+        """One pass of the StatefulSet controller with the policy Parallel, and of the kubelet. The pods in `held` cannot start.
+
+        The controller scales in one step. It updates from the top, and looks at no pod below the one that it deletes. Returns whether it is done.
+        """
+        for pod in self.all_pods:
+            if pod.deleted_at:
+                pod.poll_delete()
         surplus = [pod for pod in self.all_pods[self.replicas :] if pod.process]
-        for pod in surplus:
-            pod.begin_delete()
-        for pod in surplus:
-            pod.finish_delete()
+        for pod in reversed(surplus):
+            if not pod.deleted_at:
+                pod.begin_delete()
         for pod in self.pods:
-            if not pod.process:
+            if not pod.process and pod not in held:
                 pod.start()
-        self.wait_ready()
+            assert not pod.process or pod.deleted_at or pod.process.poll() is None, f"{pod.name} has exited"
+
         for pod in reversed(self.pods):
-            if pod.template != self.statefulset["template"]:
-                pod.delete()
-                pod.start()
-                self.wait_ready()
+            if pod.process and not pod.deleted_at and pod.template != self.statefulset["template"]:
+                pod.begin_delete()
+            if not pod.process or pod.deleted_at or not pod.is_ready():
+                return False
+        return not surplus
 
     def wait_ready(self):
         eventually(lambda: all(pod.is_ready() for pod in self.pods), "all pods are ready", timeout=60)

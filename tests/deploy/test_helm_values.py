@@ -55,6 +55,10 @@ REFUSED = [
     ("extraVolumes: [{name: a, projected: {sources: [{serviceAccountToken: {audiance: b}}]}}]", "audiance"),
     ("tolerations: [{efect: NoSchedule}]", "tolerations.*efect"),
     ("image: {tag: new}", "image"),
+    ("affinity: {podAntiAffinity: {requiredDuringSchedulingIgnoredDuringExecution: [{topologykey: a}]}}", "podAntiAffinity.*topologykey"),
+    ("topologySpreadConstraints: [{maxSkew: 1, topologyKey: a}]", "whenUnsatisfiable"),
+    ("podSecurityContext: {runAsUsr: 1}", "podSecurityContext.*runAsUsr"),
+    ("securityContext: {fsGroup: 1}", "securityContext.*fsGroup"),
     # Values that a node would refuse, or that would disable the probes or the password.
     ("config: {aclfile: users.acl}", "config.aclfile"),
     ("config: {http-listen: '127.0.0.1:9379'}", "config.http-listen"),
@@ -76,6 +80,8 @@ REFUSED = [
     ("replicas: 2.5", "replicas"),
     ("waitForIndexes: 2m", "waitForIndexes"),
     ("terminationGracePeriodSeconds: -1", "terminationGracePeriodSeconds"),
+    ("waitForQuorum: 1h", "waitForQuorum"),
+    ("podAnnotations: {port: 9379}", "podAnnotations.port"),
     ("storage: {size: 10GB}", "storage.size"),
     # Booleans.
     ("password: no", "password"),
@@ -101,7 +107,12 @@ REFUSED = [
     ("env: [{name: QUORATE_PORT, value: '7000'}]", "QUORATE_PORT"),
     ("env: [{name: A, value: a}, {name: A, value: b}]", "env has two values for A"),
     ("extraVolumes: [{name: data, emptyDir: {}}]", "extraVolumes.*data"),
+    ("podLabels: {app.kubernetes.io/name: a}", "podLabels: app.kubernetes.io/name"),
+    ("podAnnotations: {checksum/config: a}", "podAnnotations: checksum/config"),
+    ("zones: {enabled: true}, config: {zone: a}", "remove config.zone"),
+    ("zones: {enabled: true}, env: [{name: QUORATE_ZONE, value: a}]", "QUORATE_ZONE"),
     # Values that need another value.
+    ("zones: {topologyKey: rack}", "zones.topologyKey has no effect"),
     ("tls: {secretName: cert}", "tls.secretName has no effect"),
     ("tls: {enabled: false, authClients: yes}", "tls.authClients=yes needs"),
     ("tls: {enabled: false, cluster: yes}", "tls.cluster=yes needs"),
@@ -202,6 +213,42 @@ def test_all_pods_get_the_pull_secrets_and_all_services_the_ip_families(rendered
     assert job["containers"][0]["args"] == ["[fd00::1]:6379"]
     services = [part["spec"] for (kind, _), part in objects.items() if kind == "Service"]
     assert [(spec["ipFamilyPolicy"], spec["ipFamilies"]) for spec in services] == [("PreferDualStack", ["IPv6", "IPv4"])] * 3
+
+
+def test_all_pods_get_the_settings_of_the_platform(rendered):
+    near = {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [{"matchExpressions": [{"key": "disk", "operator": "Exists"}]}]}}
+    values = {
+        "existingSecret": "auth",
+        "activeActive": {"name": "west", "existingSecret": "regions", "join": ["east:6379"]},
+        "priorityClassName": "high",
+        "affinity": {"nodeAffinity": near},
+        "podLabels": {"team": "true"},
+        "podAnnotations": {"a": AWKWARD, "prometheus.io/scrape": "false"},
+        "service": {"annotations": {"a": AWKWARD}},
+        "podSecurityContext": {"runAsUser": 1000660000, "runAsGroup": 0, "fsGroup": None},
+        "securityContext": {"readOnlyRootFilesystem": False},
+    }
+    objects = rendered(values)
+    for template in (objects[part]["spec"]["template"] for part in [("StatefulSet", "shop"), ("Job", "shop-join")]):
+        metadata, spec = template["metadata"], template["spec"]
+        assert metadata["labels"]["team"] == "true" and values["podAnnotations"].items() <= metadata["annotations"].items()
+        assert spec["priorityClassName"] == "high" and spec["affinity"]["nodeAffinity"] == near
+        assert spec["securityContext"] == {"runAsNonRoot": True, "runAsUser": 1000660000, "runAsGroup": 0, "seccompProfile": {"type": "RuntimeDefault"}}
+        (container,) = spec["containers"]
+        assert container["securityContext"] == {"allowPrivilegeEscalation": False, "readOnlyRootFilesystem": False, "capabilities": {"drop": ["ALL"]}}
+    assert pod(objects)["affinity"]["podAntiAffinity"] == pod(rendered({}))["affinity"]["podAntiAffinity"]
+    assert objects["Service", "shop"]["metadata"]["annotations"] == {"a": AWKWARD}
+
+
+def test_spread_constraints_count_the_pods_of_the_release(rendered):
+    def constraints(values):
+        return [(each["topologyKey"], each["whenUnsatisfiable"], each["labelSelector"]) for each in pod(rendered(values))["topologySpreadConstraints"]]
+
+    own = rendered({})["StatefulSet", "shop"]["spec"]["selector"]
+    given = "topologySpreadConstraints: [{maxSkew: 1, topologyKey: rack, whenUnsatisfiable: ScheduleAnyway%s}]"
+    assert constraints(f"zones: {{enabled: true}}, {given % ''}") == [("rack", "ScheduleAnyway", own), ("topology.kubernetes.io/zone", "DoNotSchedule", own)]
+    selected = given % ", labelSelector: {matchLabels: {a: b}}"
+    assert constraints(f"zones: {{enabled: true, topologyKey: rack}}, {selected}") == [("rack", "ScheduleAnyway", {"matchLabels": {"a": "b"}})]
 
 
 def test_the_default_image_follows_the_app_version(rendered, tmp_path):

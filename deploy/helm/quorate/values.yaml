@@ -96,7 +96,7 @@ serviceAccount:
   annotations: {}
 
 rbac:
-  # Lets the pods read the size of their StatefulSet, so that they leave the cluster when it is scaled down.
+  # Lets the pods read their StatefulSet and each other's state, so that they stop one at a time and leave the cluster in a scale-down.
   create: true
 
 # Creates a ServiceMonitor for the Prometheus Operator.
@@ -106,9 +106,35 @@ serviceMonitor:
   interval: 15s
   labels: {}
 
-# Time for a terminating pod to transfer leadership and, on a scale-down, to move its shards to other nodes.
+# A deleted pod keeps running until the cluster can spare it, for at most this many seconds (one year). 0: it stops at once.
+waitForQuorum: 31536000
+# After that wait: time for a terminating pod to transfer leadership and, on a scale-down, to move its shards to other nodes.
 terminationGracePeriodSeconds: 60
 
+zones:
+  # Spreads the pods evenly over the zones, and tells each node its zone. true or false. Unset: off, and another topologyKey is refused.
+  enabled: null
+  # The label of the Kubernetes nodes that names their zone.
+  topologyKey: topology.kubernetes.io/zone
+
+# These have the syntax of a pod specification.
 resources: {}
 nodeSelector: {}
 tolerations: []
+priorityClassName: ""
+# Without podAntiAffinity, the pods prefer different hosts.
+affinity: {}
+# A constraint without labelSelector applies to the pods of this release.
+topologySpreadConstraints: []
+
+podLabels: {}
+podAnnotations: {}
+# The Service for clients.
+service:
+  annotations: {}
+
+# Each key replaces that of the chart, and null removes it. The chart sets runAsNonRoot, seccompProfile, and 6379 as runAsUser, runAsGroup
+# and fsGroup.
+podSecurityContext: {}
+# Likewise for the container. The chart sets readOnlyRootFilesystem, forbids privilege escalation, and drops all capabilities.
+securityContext: {}

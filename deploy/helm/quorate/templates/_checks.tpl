@@ -5,7 +5,7 @@ The checks that values.schema.json cannot express. Each refuses a value that the
 {{/* The names that were given as numbers, in JSON. */}}
 {{- define "quorate.numericNames" -}}
 {{- $numeric := dict }}
-{{- range $path := list "fullnameOverride" "existingSecret" "region.name" "activeActive.name" "activeActive.existingSecret" "storage.className" "tls.secretName" "serviceAccount.name" }}
+{{- range $path := list "fullnameOverride" "existingSecret" "region.name" "activeActive.name" "activeActive.existingSecret" "storage.className" "priorityClassName" "tls.secretName" "serviceAccount.name" }}
   {{- $value := $.Values }}
   {{- range splitList "." $path }}
     {{- $value = index ($value | default dict) . }}
@@ -47,6 +47,7 @@ A float may have been written as 0123 or 1e3. It is accepted only if the Secret 
 {{- range $feature := list
   (dict "path" "tls" "values" .Values.tls "defaults" (dict "secretName" "" "cluster" "no" "authClients" "optional"))
   (dict "path" "serviceMonitor" "values" .Values.serviceMonitor "defaults" (dict "interval" "15s" "labels" ""))
+  (dict "path" "zones" "values" .Values.zones "defaults" (dict "topologyKey" "topology.kubernetes.io/zone"))
   (dict "path" "activeActive.service" "values" $service "defaults" (dict "type" "LoadBalancer" "annotations" "" "loadBalancerSourceRanges" ""))
 }}
   {{- $values := $feature.values | default dict }}
@@ -179,7 +180,7 @@ A float may have been written as 0123 or 1e3. It is accepted only if the Secret 
 {{- range .Values.env | default list }}
   {{- if and (hasKey $variables .name) (not (deepEqual . (get $variables .name))) }}
     {{- fail (printf "env has two values for %s: remove one" .name) }}
-  {{- else if has .name (list "HOSTNAME" "NODE_POD_IPS" "QUORATE_CONFIG") }}
+  {{- else if has .name (list "HOSTNAME" "NODE_POD_IPS" "QUORATE_CONFIG" (empty (include "quorate.zoneLabel" $) | ternary "" "NODE_HOST")) }}
     {{- fail (printf "env %s is set by the chart: remove it" .name) }}
   {{- else if and (eq .name "QUORATE_REJOIN") (not (has (.value | default "" | lower) (list "1" "true" "yes" "on"))) }}
     {{- fail "env QUORATE_REJOIN is set by the chart: remove it" }}
@@ -189,6 +190,32 @@ A float may have been written as 0123 or 1e3. It is accepted only if the Secret 
     {{- fail "env QUORATE_REGION_SECRET would replace activeActive.existingSecret: remove the variable" }}
   {{- end }}
   {{- $_ := set $variables .name . }}
+{{- end }}
+{{- range $key, $_ := pick (.Values.podLabels | default dict) "app.kubernetes.io/name" "app.kubernetes.io/instance" }}
+  {{- fail (printf "podLabels: %s is set by the chart, and selects the pods: remove it" $key) }}
+{{- end }}
+{{- range $key, $_ := pick (.Values.podAnnotations | default dict) "checksum/config" "checksum/password" }}
+  {{- fail (printf "podAnnotations: %s is set by the chart: use another key" $key) }}
+{{- end }}
+{{- if and (include "quorate.zoneLabel" .) (or (hasKey (include "quorate.config" . | fromJson) "zone") (hasKey $variables "QUORATE_ZONE")) }}
+  {{- fail "zones.enabled gives each pod the zone of its host: remove config.zone, and QUORATE_ZONE from env" }}
+{{- end }}
+{{- end }}
+
+{{/*
+Fails if the upgrade would stop a pod that does not wait for the others, while one of them is down. Such pods come from chart 0.2.0 or
+earlier, or from waitForQuorum=0. With no ready pod, there is no quorum to lose.
+*/}}
+{{- define "quorate.checkRollout" -}}
+{{- if and .Release.IsUpgrade (ne (include "quorate.waitSeconds" .) "0") (int .Values.replicas) }}
+  {{- $live := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "quorate.name" .) }}
+  {{- $size := dig "spec" "replicas" 0 $live | int }}
+  {{- $ready := dig "status" "readyReplicas" 0 $live | int }}
+  {{- $waits := contains `"pre-stop.sh"` (dig "spec" "template" dict $live | toJson) }}
+  {{- if and (not $waits) (ge $size 3) (gt $ready 0) (lt $ready $size) }}
+    {{- $advice := "wait until all are ready, or accept an outage with waitForQuorum=0" }}
+    {{- fail (printf "only %d of %d pods are ready, and the installed pods do not wait for each other when they stop: %s" $ready $size $advice) }}
+  {{- end }}
 {{- end }}
 {{- end }}
 

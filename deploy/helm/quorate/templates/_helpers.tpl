@@ -44,7 +44,7 @@ app.kubernetes.io/instance: {{ .Release.Name | quote }}
 {{- $account.name | default (empty $account.create | ternary "default" (include "quorate.name" .)) }}
 {{- end }}
 
-{{/* Not empty if the pods may read the size of their StatefulSet. */}}
+{{/* Not empty if the pods may read their StatefulSet and each other's state. */}}
 {{- define "quorate.rbac" -}}
 {{ if dig "create" true (.Values.rbac | default dict) }}yes{{ end }}
 {{- end }}
@@ -94,6 +94,67 @@ nodeSelector: {{ include "quorate.json" . }}
 {{- with .Values.tolerations }}
 tolerations: {{ include "quorate.json" . }}
 {{- end }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
+{{- $security := dict "runAsNonRoot" true "runAsUser" 6379 "runAsGroup" 6379 "fsGroup" 6379 "seccompProfile" (dict "type" "RuntimeDefault") }}
+securityContext: {{ include "quorate.override" (list $security .Values.podSecurityContext) }}
+{{- end }}
+
+{{- define "quorate.containerSecurity" -}}
+{{- $security := dict "allowPrivilegeEscalation" false "readOnlyRootFilesystem" true "capabilities" (dict "drop" (list "ALL")) }}
+{{- include "quorate.override" (list $security .Values.securityContext) }}
+{{- end }}
+
+{{/*
+Takes the list of two maps. Returns the first in JSON, with each key of the second replaced, or removed if it is null.
+Such defaults cannot be in values.yaml, which `helm upgrade --reuse-values` ignores.
+*/}}
+{{- define "quorate.override" -}}
+{{- $result := deepCopy (first .) }}
+{{- range $key, $value := last . | default dict }}
+  {{- if kindIs "invalid" $value }}
+    {{- $_ := unset $result $key }}
+  {{- else }}
+    {{- $_ := set $result $key $value }}
+  {{- end }}
+{{- end }}
+{{- include "quorate.json" $result }}
+{{- end }}
+
+{{/* The label of the Kubernetes nodes that names their zone, or nothing if the pods are not spread over zones. */}}
+{{- define "quorate.zoneLabel" -}}
+{{- $zones := .Values.zones | default dict }}
+{{- if $zones.enabled }}{{ $zones.topologyKey | default "topology.kubernetes.io/zone" }}{{ end }}
+{{- end }}
+
+{{/* The topology spread constraints in JSON. One without a selector would count no pod, so it gets that of the release. */}}
+{{- define "quorate.spread" -}}
+{{- $given := .Values.topologySpreadConstraints | default list }}
+{{- $zoneLabel := include "quorate.zoneLabel" . }}
+{{- $needsZones := $zoneLabel }}
+{{- range $given }}
+  {{- if eq .topologyKey $zoneLabel }}{{ $needsZones = false }}{{ end }}
+{{- end }}
+{{- if $needsZones }}
+  {{- $given = append $given (dict "maxSkew" 1 "topologyKey" $zoneLabel "whenUnsatisfiable" "DoNotSchedule") }}
+{{- end }}
+{{- $selector := dict "matchLabels" (include "quorate.labels" . | fromYaml) }}
+{{- $constraints := list }}
+{{- range $given }}
+  {{- $constraints = append $constraints (set (deepCopy .) "labelSelector" (.labelSelector | default $selector)) }}
+{{- end }}
+{{- toJson $constraints }}
+{{- end }}
+
+{{/* The seconds that a node has for its shutdown. */}}
+{{- define "quorate.shutdownSeconds" -}}
+{{ include "quorate.text" .Values.terminationGracePeriodSeconds | default "60" }}
+{{- end }}
+
+{{/* The seconds for which a deleted pod may wait before that. A grace period of 0 asks Kubernetes to kill the pod at once. */}}
+{{- define "quorate.waitSeconds" -}}
+{{ if eq (include "quorate.shutdownSeconds" .) "0" }}0{{ else }}{{ include "quorate.text" .Values.waitForQuorum | default "31536000" }}{{ end }}
 {{- end }}
 
 {{/* The fields that all Services share. */}}
@@ -114,6 +175,17 @@ ipFamilies: {{ toJson . }}
 {{- end }}
 {{- end }}
 
+{{/* The entries of a map, to follow other entries. */}}
+{{- define "quorate.entries" -}}
+{{- $lines := list }}
+{{- range $key, $value := . }}
+  {{- if not (kindIs "invalid" $value) }}
+    {{- $lines = append $lines (printf "%s: %s" (include "quorate.json" $key) (include "quorate.json" $value)) }}
+  {{- end }}
+{{- end }}
+{{- join "\n" $lines }}
+{{- end }}
+
 {{/* Not empty if `env` has this variable. Takes the list of the context and the name. */}}
 {{- define "quorate.hasVariable" -}}
 {{ range (first .).Values.env | default list }}{{ if eq .name (last $) }}yes{{ end }}{{ end }}
@@ -129,15 +201,18 @@ ipFamilies: {{ toJson . }}
 {{ (.Values.activeActive | default dict).name | default "" }}
 {{- end }}
 
-{{/* A shell function that prints the size of the StatefulSet, or nothing if it is 0 or unknown. */}}
-{{- define "quorate.size" -}}
-size() {
+{{/* Shell functions. `api PATH` prints an object without white space. `size` prints the size of the StatefulSet, unless it is 0 or unknown. */}}
+{{- define "quorate.api" -}}
+api() {
   [ -n "${KUBERNETES_SERVICE_HOST:-}" ] || return 0
   account=/var/run/secrets/kubernetes.io/serviceaccount
   case $KUBERNETES_SERVICE_HOST in *:*) api="[$KUBERNETES_SERVICE_HOST]" ;; *) api=$KUBERNETES_SERVICE_HOST ;; esac
   curl --silent --show-error --fail --globoff --noproxy '*' --max-time 3 --retry 2 --retry-delay 1 \
     --cacert "$account/ca.crt" --header "Authorization: Bearer $(cat "$account/token")" \
-    "https://$api:$KUBERNETES_SERVICE_PORT/apis/apps/v1/namespaces/{{ .Release.Namespace }}/statefulsets/{{ include "quorate.name" . }}/scale" |
-    tr -d ' \n' | sed -n 's/.*"spec":{"replicas":\([1-9][0-9]*\)}.*/\1/p'
+    "https://$api:$KUBERNETES_SERVICE_PORT/$1" | tr -d ' \n'
+}
+size() {
+  api "apis/apps/v1/namespaces/{{ .Release.Namespace }}/statefulsets/{{ include "quorate.name" . }}/scale" |
+    sed -n 's/.*"spec":{"replicas":\([1-9][0-9]*\)}.*/\1/p'
 }
 {{- end }}

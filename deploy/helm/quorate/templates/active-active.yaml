@@ -52,12 +52,20 @@ spec:
       labels:
         app.kubernetes.io/name: quorate-join
         app.kubernetes.io/instance: {{ .Release.Name | quote }}
+        {{- with .Values.podLabels }}
+        {{- include "quorate.entries" . | nindent 8 }}
+        {{- end }}
+      {{- with .Values.podAnnotations }}
+      annotations: {{ include "quorate.override" (list dict .) }}
+      {{- end }}
     spec:
       restartPolicy: Never
       enableServiceLinks: false
       {{- include "quorate.pod" . | nindent 6 }}
       automountServiceAccountToken: false
-      securityContext: {runAsNonRoot: true, runAsUser: 6379, runAsGroup: 6379, fsGroup: 6379, seccompProfile: {type: RuntimeDefault}}
+      {{- with (.Values.affinity | default dict).nodeAffinity }}
+      affinity: {nodeAffinity: {{ include "quorate.json" . }}}
+      {{- end }}
       containers:
         - name: join
           {{- include "quorate.image" . | nindent 10 }}
@@ -90,7 +98,7 @@ spec:
           env:
             - name: QUORATE_PASSWORD
               valueFrom: {secretKeyRef: {name: {{ include "quorate.secret" . | quote }}, key: password}}
-          securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+          securityContext: {{ include "quorate.containerSecurity" . }}
           resources: {requests: {cpu: 10m, memory: 32Mi}, limits: {cpu: 500m, memory: 128Mi}}
           {{- if .Values.tls.enabled }}
           volumeMounts:

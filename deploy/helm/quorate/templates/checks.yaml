@@ -5,3 +5,4 @@
 {{- include "quorate.checkStandby" . }}
 {{- include "quorate.checkPods" . }}
 {{- include "quorate.checkParameters" . }}
+{{- include "quorate.checkRollout" . }}

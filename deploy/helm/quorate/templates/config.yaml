@@ -13,8 +13,8 @@ data:
   start.sh: |
     # Newer options are passed in the environment, which an older image ignores.
     set -eu
-    {{- if include "quorate.rbac" . }}
-    {{- include "quorate.size" . | nindent 4 }}
+    {{- if or (include "quorate.rbac" .) (include "quorate.zoneLabel" .) }}
+    {{- include "quorate.api" . | nindent 4 }}
     {{- end }}
     ordinal=${HOSTNAME##*-} replicas={{ int .Values.replicas }}
     export QUORATE_REJOIN=1
@@ -32,6 +32,18 @@ data:
       [ "${actual:-0}" -le "$replicas" ] || replicas=$actual
       {{- end }}
     fi
+    {{- with include "quorate.zoneLabel" . }}
+    # A pod from before zones.enabled has no NODE_HOST. A member that is given no zone keeps the one that it has.
+    if [ -n "${NODE_HOST:-}" ]; then
+      zone=$(api "api/v1/nodes/$NODE_HOST" | sed -n 's|.*"labels":{[^}]*"{{ replace "." "\\." . }}":"\([^"]*\)".*|\1|p')
+      if [ -n "$zone" ]; then
+        export QUORATE_ZONE="$zone"
+      else
+        echo "cannot read the label {{ . }} of the Kubernetes node $NODE_HOST" >&2
+        [ -d /data/log ] || exit 1
+      fi
+    fi
+    {{- end }}
     set --{{ range $follow }} --follow '{{ . }}'{{ end }}
     peer=0
     while [ "$peer" -lt "$replicas" ]; do
@@ -65,7 +77,7 @@ data:
   stop.sh: |
     # A pod that a scale-down deletes leaves the cluster. At size 0 all nodes stop and remain members.
     set -eu
-    {{- include "quorate.size" . | nindent 4 }}
+    {{- include "quorate.api" . | nindent 4 }}
     replicas=$(size)
     if [ -n "$replicas" ] && [ "${HOSTNAME##*-}" -ge "$replicas" ]; then
       touch /data/leave

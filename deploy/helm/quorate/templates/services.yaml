@@ -5,6 +5,9 @@ kind: Service
 metadata:
   name: {{ $name | quote }}
   labels: {{- include "quorate.labels" . | nindent 4 }}
+  {{- with (.Values.service | default dict).annotations }}
+  annotations: {{ include "quorate.json" . }}
+  {{- end }}
 spec:
   {{- include "quorate.service" . | nindent 2 }}
   ports:
