@@ -7,16 +7,18 @@ COPY . .
 # For `quorate --version`. The build context has no .git.
 ARG QUORATE_COMMIT
 RUN REQUIRE_TOOLS=1 make optimized && strip target/optimized/quorate && deploy/licenses >target/THIRD-PARTY-LICENSES
+RUN deploy/documentation target/share
 
 FROM debian:bookworm-slim
 # deploy/version writes the version.
 LABEL org.opencontainers.image.title="Quorate" \
       org.opencontainers.image.version="0.3.0" \
       org.opencontainers.image.licenses="Apache-2.0"
-# Backups to object stores need the CA certificates. The Helm chart uses curl to read the replica count from the Kubernetes API.
+# Backups to object stores need the CA certificates. The Helm chart uses curl to query the Kubernetes API and the node.
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates curl libstdc++6 && rm -rf /var/lib/apt/lists/*
 COPY --from=build /source/target/optimized/quorate /usr/bin/quorate
 COPY --from=build /source/LICENSE /source/target/THIRD-PARTY-LICENSES /usr/share/doc/quorate/
+COPY --from=build /source/target/share/ /usr/share/
 RUN mkdir /data && chown 6379:6379 /data
 USER 6379:6379
 WORKDIR /data

@@ -158,6 +158,39 @@ def test_the_archive_has_a_stripped_binary_that_serves(node):
     assert "\nopenraft " in notices and "Lua.org" in notices and "\nproptest " not in notices
 
 
+def assert_has_documentation(share):
+    manual = share / "doc" / "quorate"
+    pages = [path.relative_to(REPOSITORY) for path in (REPOSITORY / "docs").rglob("*") if path.is_file()]
+    assert pages and [page for page in pages if not (manual / page).is_file()] == []
+    for name in ("prometheus/alerts.yml", "grafana/quorate.json"):
+        assert (share / "quorate" / name).read_bytes() == (REPOSITORY / "deploy" / name).read_bytes()
+    # An operator has no checkout, so these links must work in the package.
+    for page in (manual / "docs" / "operations").rglob("*.md"):
+        links = re.findall(r"\]\(([^):#]+)(?:#[^)]*)?\)", page.read_text())
+        assert [link for link in links if not (page.parent / link).exists()] == [], page
+
+
+def test_the_archive_has_the_manual_the_alerts_and_the_dashboard(dist, home):
+    unpack(dist / f"{ARCHIVE}.tar.gz", home)
+    assert_has_documentation(home / "share")
+
+
+@needs_dpkg
+def test_the_debian_package_has_the_manual_the_alerts_and_the_dashboard(dist, home):
+    run("dpkg-deb", "--extract", deb(dist), home)
+    assert_has_documentation(home / "usr/share")
+
+
+def test_the_image_has_the_manual_the_alerts_and_the_dashboard(tmp_path):
+    """Executes the two instructions of the Dockerfile that install them."""
+    recipe = (REPOSITORY / "deploy/container/Dockerfile").read_text()
+    script, staged = re.search(r"(?m)^RUN (deploy/documentation) (\S+)$", recipe).groups()
+    run(REPOSITORY / script, staged, cwd=tmp_path)
+    destination = re.search(rf"(?m)^COPY --from=build /source/{staged}/ /(\S+)$", recipe.rpartition("\nFROM ")[2])[1]
+    shutil.copytree(tmp_path / staged, tmp_path / "image" / destination)
+    assert_has_documentation(tmp_path / "image/usr/share")
+
+
 @pytest.mark.extended
 def test_the_debug_archive_has_the_symbols_of_the_binary(dist, home):
     program = unpack(dist / f"{ARCHIVE}.tar.gz", home)
@@ -354,6 +387,7 @@ def test_the_npm_archive_runs_a_job(dist, node, home):
 def test_the_same_binary_and_sources_give_the_same_artifacts(home):
     program = small_program(home)
     sources = ["Makefile", "Cargo.toml", "LICENSE", "README.md", "package.json", "package-lock.json", "deploy", "clients", "Cargo.lock", "crates", "vendor"]
+    sources += ["docs", "ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md"]
     checksums = []
     # The second checkout has other file modes and file times.
     for source, name, umask, zone in ((REPOSITORY, "first", 0o022, "UTC0"), (home / "first", "second", 0o077, "JST-9")):
