@@ -225,3 +225,117 @@ tests:
               summary: "Searches on a keep failing with LOADING"
               runbook_url: docs/operations/monitoring.md#search-indexes
       - {eval_time: 40m, alertname: QuorateSearchesRefused}
+  - name: one node loads its data for five minutes, and another never finishes
+    interval: 10s
+    input_series:
+      - {series: 'quorate_failures_to_spare{instance="a",job="shop"}', values: "1x120"}
+      - {series: 'quorate_has_leader{instance="a",job="shop"}', values: "1x120"}
+      - {series: 'quorate_failures_to_spare{instance="b",job="shop"}', values: "-1x30 1x90"}
+      - {series: 'quorate_has_leader{instance="b",job="shop"}', values: "0x30 1x90"}
+      - {series: 'quorate_ready{instance="b",job="shop"}', values: "0x30 1x90"}
+      - {series: 'quorate_uptime_seconds{instance="b",job="shop"}', values: "0+10x120"}
+      - {series: 'quorate_ready{instance="c",job="shop"}', values: "0x120"}
+      - {series: 'quorate_uptime_seconds{instance="c",job="shop"}', values: "0+10x120"}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: QuorateNoMajority}
+      - {eval_time: 4m, alertname: QuorateNotReady}
+      - eval_time: 12m
+        alertname: QuorateNotReady
+        exp_alerts:
+          - exp_labels: {severity: page, instance: c, job: shop}
+            exp_annotations:
+              summary: "c is not ready to serve clients"
+              runbook_url: docs/operations/runbooks/node-failure.md
+  - name: a node that crashes again and again, and one that was restarted once
+    interval: 1m
+    input_series:
+      - {series: 'quorate_uptime_seconds{instance="a"}', values: "9000 30 90 30 90 30 90"}
+      - {series: 'quorate_uptime_seconds{instance="b"}', values: "9000 30+60x5"}
+    alert_rule_test:
+      - eval_time: 6m
+        alertname: QuorateRestarts
+        exp_alerts:
+          - exp_labels: {severity: page, instance: a}
+            exp_annotations:
+              summary: "a has restarted at least 3 times in 30 minutes"
+              runbook_url: docs/operations/runbooks/node-failure.md
+  - name: a job of any name, which also scrapes other programs
+    interval: 1m
+    input_series:
+      - {series: 'up{instance="node",job="all"}', values: "1x5 0x60"}
+      - {series: 'quorate_ready{instance="node",job="all"}', values: "1x5 stale"}
+      - {series: 'up{instance="other",job="all"}', values: "1x5 0x60"}
+    alert_rule_test:
+      - eval_time: 60m
+        alertname: QuorateDown
+        exp_alerts:
+          - exp_labels: {severity: page, instance: node, job: all}
+            exp_annotations:
+              summary: "node is down: Prometheus cannot scrape it"
+              runbook_url: docs/operations/runbooks/node-failure.md
+  - name: elections, one failover of 16 logs, and a rolling restart
+    interval: 1m
+    input_series:
+      - {series: 'quorate_leader_changes_total{instance="a",job="flapping"}', values: "1x5 2x5 3x5 4x5 5x30"}
+      - {series: 'quorate_uptime_seconds{instance="a",job="flapping"}', values: "9000+60x60"}
+      - {series: 'quorate_leader_changes_total{instance="b",job="logs"}', values: "16x10 32x50"}
+      - {series: 'quorate_leader_changes_total{instance="c",job="restart"}', values: "1x5 2x5 3x5 4x5 5x30"}
+      - {series: 'quorate_uptime_seconds{instance="d",job="restart"}', values: "0+60x60"}
+    alert_rule_test:
+      - eval_time: 40m
+        alertname: QuorateManyElections
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: a, job: flapping}
+            exp_annotations:
+              summary: "More than 3 leader changes in the last hour: check disk and network latency"
+              runbook_url: docs/operations/runbooks/high-latency.md
+  - name: a disk that fills up, and a new node that loads its copy
+    interval: 1m
+    input_series:
+      - {series: 'quorate_disk_free_bytes{instance="a"}', values: "1000-10x60"}
+      - {series: 'quorate_uptime_seconds{instance="a"}', values: "9000+60x60"}
+      - {series: 'quorate_disk_free_bytes{instance="b"}', values: "1000-100x4 600x100"}
+      - {series: 'quorate_uptime_seconds{instance="b"}', values: "0+60x100"}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: QuorateDiskFillsUp
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: a}
+            exp_annotations:
+              summary: "The disk of a is predicted to be full within 4 hours"
+              runbook_url: docs/operations/runbooks/disk-full.md
+  - name: a learner that is down, and a follower that lacks entries
+    interval: 1m
+    input_series:
+      - {series: 'quorate_members_unreachable{instance="a",job="shop"}', values: "1x30"}
+      - {series: 'quorate_member_lag_entries{instance="a",job="shop",node="2"}', values: "200000x30"}
+      - {series: 'quorate_member_lag_entries{instance="a",job="shop",node="3"}', values: "50x30"}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: QuorateMemberUnreachable}
+      - eval_time: 20m
+        alertname: QuorateMemberUnreachable
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: shop}
+            exp_annotations:
+              summary: "A member of the cluster shop does not respond: run quorate status"
+              runbook_url: docs/operations/runbooks/node-failure.md
+      - eval_time: 20m
+        alertname: QuorateReplicationLags
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: shop, node: "2"}
+            exp_annotations:
+              summary: "Node 2 of the cluster shop lacks more than 100,000 entries of the Raft log"
+              runbook_url: docs/operations/runbooks/node-failure.md
+  - name: faults that precede the first scrape
+    interval: 1m
+    input_series:
+      - {series: 'quorate_backup_chain_breaks_total{instance="a"}', values: "1x130"}
+      - {series: 'quorate_search_faults_total{instance="a"}', values: "1x130"}
+      - {series: 'quorate_uptime_seconds{instance="a"}', values: "0+60x130"}
+    promql_expr_test:
+      - eval_time: 5m
+        expr: count by (alertname) (ALERTS{instance="a", alertstate="firing"})
+        exp_samples:
+          - {labels: '{alertname="QuorateBackupChainBroken"}', value: 1}
+          - {labels: '{alertname="QuorateSearchIndexFault"}', value: 1}
+      - {eval_time: 2h, expr: 'ALERTS{instance="a"}'}

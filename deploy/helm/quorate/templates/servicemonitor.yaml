@@ -14,6 +14,8 @@ spec:
   selector:
     matchLabels: {{- include "quorate.labels" . | nindent 6 }}
       app.kubernetes.io/component: nodes
+  # By these, the alert rules recognize a pod that has never answered a scrape, and its release.
+  targetLabels: [app.kubernetes.io/name, app.kubernetes.io/instance]
   endpoints:
     - {port: http, path: /metrics, interval: {{ $monitor.interval | default "15s" | quote }}}
 {{- end }}
