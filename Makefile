@@ -252,7 +252,7 @@ tools:
 	./tests/install-tools
 
 extended-tools: tools
-	./tests/install-tools search-libraries
+	./tests/install-tools search-libraries kubernetes
 
 # Caches the bytecode of the tests. Otherwise each worker of pytest would compile all of them.
 bytecode: tools

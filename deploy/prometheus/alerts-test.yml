@@ -11,7 +11,7 @@ tests:
       - {series: 'quorate_ready{instance="a"}', values: "1x200"}
       - {series: 'quorate_certificate_renewal_due_seconds{instance="a"}', values: "9999999999x200"}
       - {series: 'quorate_maxmemory_bytes{instance="a"}', values: "0x200"}
-      - {series: 'quorate_used_memory_bytes{instance="a"}', values: "1000x200"}
+      - {series: 'quorate_maxmemory_used_bytes{instance="a"}', values: "1000x200"}
     alert_rule_test:
       - {eval_time: 30m, alertname: QuorateNoMajority}
       - {eval_time: 30m, alertname: QuorateNoFailureToSpare}
@@ -339,3 +339,55 @@ tests:
           - {labels: '{alertname="QuorateBackupChainBroken"}', value: 1}
           - {labels: '{alertname="QuorateSearchIndexFault"}', value: 1}
       - {eval_time: 2h, expr: 'ALERTS{instance="a"}'}
+  - name: a full store, one with room, two caches, and a cache that has no key left to evict
+    interval: 1m
+    input_series:
+      - {series: 'quorate_maxmemory_bytes{instance="full"}', values: "100x130"}
+      - {series: 'quorate_maxmemory_used_bytes{instance="full"}', values: "95x130"}
+      - {series: 'quorate_maxmemory_evicts{instance="full"}', values: "0x130"}
+      - {series: 'quorate_evicted_keys_total{instance="full"}', values: "0x130"}
+      - {series: 'quorate_maxmemory_bytes{instance="roomy"}', values: "100x130"}
+      - {series: 'quorate_maxmemory_used_bytes{instance="roomy"}', values: "10x130"}
+      - {series: 'quorate_maxmemory_evicts{instance="roomy"}', values: "0x130"}
+      - {series: 'quorate_evicted_keys_total{instance="roomy"}', values: "0x130"}
+      - {series: 'quorate_maxmemory_bytes{instance="cache"}', values: "100x130"}
+      - {series: 'quorate_maxmemory_used_bytes{instance="cache"}', values: "100x130"}
+      - {series: 'quorate_maxmemory_evicts{instance="cache"}', values: "1x130"}
+      - {series: 'quorate_evicted_keys_total{instance="cache"}', values: "0x130"}
+      - {series: 'quorate_maxmemory_bytes{instance="volatile"}', values: "100x130"}
+      - {series: 'quorate_maxmemory_used_bytes{instance="volatile"}', values: "100x130"}
+      - {series: 'quorate_maxmemory_evicts{instance="volatile"}', values: "0x130"}
+      - {series: 'quorate_evicted_keys_total{instance="volatile"}', values: "0+5x130"}
+      - {series: 'quorate_maxmemory_bytes{instance="exhausted"}', values: "100x130"}
+      - {series: 'quorate_maxmemory_used_bytes{instance="exhausted"}', values: "100x130"}
+      - {series: 'quorate_maxmemory_evicts{instance="exhausted"}', values: "0x130"}
+      - {series: 'quorate_evicted_keys_total{instance="exhausted"}', values: "0+5x10 50x120"}
+      - {series: 'quorate_used_memory_bytes{instance="roomy"}', values: "120x130"}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: QuorateMemoryNearLimit}
+      - eval_time: 2h
+        alertname: QuorateMemoryNearLimit
+        exp_alerts:
+          - exp_labels: {severity: ticket, instance: full}
+            exp_annotations:
+              summary: "full uses more than 90 % of maxmemory"
+              runbook_url: docs/operations/monitoring.md
+          - exp_labels: {severity: ticket, instance: exhausted}
+            exp_annotations:
+              summary: "exhausted uses more than 90 % of maxmemory"
+              runbook_url: docs/operations/monitoring.md
+  - name: backups that lack space, while another node takes over shipping them
+    interval: 1m
+    input_series:
+      - {series: 'quorate_backups_retention_short{job="short",instance="a"}', values: "1x10 0x20"}
+      - {series: 'quorate_backups_retention_short{job="short",instance="b"}', values: "0x10 1x20"}
+      - {series: 'quorate_backups_retention_short{job="roomy",instance="c"}', values: "0x30"}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: QuorateBackupRetentionShort}
+      - eval_time: 20m
+        alertname: QuorateBackupRetentionShort
+        exp_alerts:
+          - exp_labels: {severity: ticket, job: short}
+            exp_annotations:
+              summary: "backup-to lacks the space for the configured retention: older states cannot be restored"
+              runbook_url: docs/operations/backup-and-restore.md

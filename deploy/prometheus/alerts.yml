@@ -136,7 +136,10 @@ groups:
           summary: "More than 3 leader changes in the last hour: check disk and network latency"
           runbook_url: docs/operations/runbooks/high-latency.md
       - alert: QuorateMemoryNearLimit
-        expr: "quorate_maxmemory_bytes > 0 and quorate_used_memory_bytes / quorate_maxmemory_bytes > 0.9"
+        # A cache is meant to be full. Under a volatile policy, that holds only while it finds keys to evict.
+        expr: >-
+          quorate_maxmemory_used_bytes / (quorate_maxmemory_bytes > 0) > 0.9
+          unless quorate_maxmemory_evicts == 1 unless increase(quorate_evicted_keys_total[1h]) > 0
         for: 15m
         labels: {severity: ticket}
         annotations:
@@ -162,6 +165,13 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: "The backup chain has a gap: quorate restore --verify shows the interval that cannot be restored"
+          runbook_url: docs/operations/backup-and-restore.md
+      - alert: QuorateBackupRetentionShort
+        expr: "max by (job, namespace, app_kubernetes_io_instance) (quorate_backups_retention_short) == 1"
+        for: 15m
+        labels: {severity: ticket}
+        annotations:
+          summary: "backup-to lacks the space for the configured retention: older states cannot be restored"
           runbook_url: docs/operations/backup-and-restore.md
       - alert: QuorateStandbyLags
         expr: "min by (job, namespace, app_kubernetes_io_instance) (quorate_standby_stored_lag_seconds >= 0) > 30"

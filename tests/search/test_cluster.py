@@ -223,3 +223,29 @@ def test_a_region_searches_its_forwarded_writes(region):  # noqa: F811
         assert c.pipeline([("DEL", "d:west:1"), ("HSET", "d:shared", "n", 1), ("FT.DROPINDEX", "i", "DD")]) == [1, 1, "OK"]
     merge(east, west)
     assert west.call("KEYS", "*") == west.call("FT._LIST") == []
+
+
+def test_a_restarted_node_passes_searches_on_until_it_has_its_index(make_cluster):
+    cluster = make_cluster(["shards=1"]).start(3)
+    node = cluster.others(cluster.leader())[0]
+    reset(node, range(3000), "padding", "x" * 100)
+    node.call("ACL", "SETUSER", "other", "on", "nopass", "~other:*", "+@all")
+    node.terminate()
+    node.args += ["--set", "search-memory-limit=1"]
+    node.restart()
+    eventually(lambda: node.status()["ready"], "the node is ready")
+
+    with node.connect() as connection:
+        connection.call("HSET", key(3000), "n", 3000)
+        total, *rows = connection.call("FT.SEARCH", "i", "*", "LIMIT", 0, 10000)
+        assert (total, len(rows)) == (3001, 6002), "a reply of several chunks"
+        _, cursor = connection.call("FT.AGGREGATE", "i", "*", "LOAD", 1, "n", "WITHCURSOR", "COUNT", 3000)
+        assert connection.call("FT.CURSOR", "READ", "i", cursor)[1] == 0
+        refused(connection, "(?i)syntax", "FT.SEARCH", "i", "@n:[")
+        connection.call("AUTH", "other", "any")
+        refused(connection, "NOPERM", "FT.SEARCH", "i", "*")
+    assert counter(node, "forwarded_while_loading") == 3
+
+    node.call("CONFIG", "SET", "search-memory-limit", 0)
+    eventually(lambda: counter(node, "indexes_loading") == 0, "the index is built")
+    assert len(found(node)) == 3001 and counter(node, "forwarded_while_loading") == 3

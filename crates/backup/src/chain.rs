@@ -1,4 +1,4 @@
-//! The backup chain: the newest base backup and every log entry after it. This module also selects the files that retention removes.
+//! The backup chain: the newest base backup and every log entry after it.
 
 use std::collections::BTreeMap;
 
@@ -9,8 +9,9 @@ use crate::listing::{Listing, Sizes};
 
 /// A new base backup is due when the newest one reaches this age.
 const BASE_AGE_MAX_MS: u64 = 24 * 3600 * 1000;
-/// A new base backup is also due when the log after the newest one has reached this size and twice the size of that backup. Replaying such
-/// a log would take longer than restoring from a new base backup.
+/// A new base backup is also due when the log after the newest one has reached this size and twice the size of the largest base backup.
+/// Replaying such a log would take longer than restoring from a new one. The largest counts, so that a mass deletion does not make base
+/// backups more frequent, which would expire the earlier ones sooner under `backup-keep`.
 const LOG_BYTES_MIN: u64 = 64 << 20;
 
 /// A base backup, usually the newest one.
@@ -73,9 +74,10 @@ impl BaseBackup {
         listing.sizes.iter().any(|sizes| sizes.base == *self.name() && is_larger(sizes))
     }
 
-    pub(crate) fn is_outdated(&self, now_ms: u64) -> bool {
+    /// `largest_bytes` is the size of the largest base backup in the location.
+    pub(crate) fn is_outdated(&self, now_ms: u64, largest_bytes: u64) -> bool {
         let is_old = self.name().time <= stamp(now_ms.saturating_sub(BASE_AGE_MAX_MS));
-        is_old || self.log_bytes >= LOG_BYTES_MIN.max(self.bytes * 2)
+        is_old || self.log_bytes >= LOG_BYTES_MIN.max(self.bytes.max(largest_bytes) * 2)
     }
 
     /// Describes the first gap in the log after this backup, if there is one. `written` has the last entry that was shipped for each shard.
@@ -113,28 +115,6 @@ impl BaseBackup {
 /// The position before the first entry. A shard that was created after a base backup is restored from its log alone.
 pub(crate) fn start_of(shard: usize, cluster: &str) -> Name {
     Name { shard, cluster: cluster.to_owned(), ..Name::default() }
-}
-
-/// The base backups older than the newest `keep`, and the files that only they need.
-pub(crate) fn expired(listing: &Listing, keep: usize) -> Vec<String> {
-    // Backups are sorted by log position, so a clock that steps back cannot reorder them.
-    let backups: Vec<&Name> = listing.files.keys().filter(|name| name.is_backup()).collect();
-    let Some(oldest) = backups.len().checked_sub(keep).map(|at| backups[at]) else { return Vec::new() };
-    let mut bounds = BTreeMap::<usize, &Name>::new();
-    for mark in listing.files.keys().filter(|name| name.first.is_none() && name.time <= oldest.time) {
-        // If two nodes wrote a mark in the same second, the lower position counts.
-        if bounds.get(&mark.shard).is_none_or(|bound| bound.time < mark.time) {
-            bounds.insert(mark.shard, mark);
-        }
-    }
-    bounds.insert(0, oldest);
-    let is_old = |name: &&Name| {
-        bounds
-            .get(&name.shard)
-            .is_some_and(|bound| if name.first.is_none() { name < bound } else { name.last <= bound.last })
-    };
-    let markers = listing.keys.iter().filter(|marker| marker.base < *oldest).map(ToString::to_string);
-    listing.files.keys().filter(is_old).map(Name::to_string).chain(markers).collect()
 }
 
 #[cfg(test)]
@@ -187,38 +167,17 @@ mod tests {
     }
 
     #[test]
-    fn old_backups_expire_together_with_their_log() {
-        let files = listing(
-            "5-1.quorate 5-1.aa.keys 6-9-1.log 10-1.quorate 6-10-1.log 11-20-1.log 20-1.quorate 21-30-1.log",
-        );
-        assert_eq!(
-            expired(&files, 2),
-            ["1.c.5-1.quorate", "1.c.6-9-1.log", "1.c.6-10-1.log", "1.c.5-1.aa.keys"]
-        );
-        assert_eq!(expired(&files, 4), [""; 0]);
-        assert_eq!(expired(&listing("5-1.quorate 6-9-1.log 10-1.quorate"), 2), [""; 0]);
-    }
-
-    #[test]
-    fn the_log_of_another_shard_expires_by_its_marks() {
-        // Shard 0 is idle, and shard 2 was created after the second backup.
-        let old = ["1.c.5-1.quorate", "1.c.shard1.3-1.mark", "1.c.shard1.4-7-1.log"];
-        let kept = "2.c.5-1.quorate 3.c.5-1.quorate 2.c.shard1.8-1.mark 2.c.shard1.8-9-1.log 3.c.shard1.9-1.mark \
-                    2.c.shard2.1-4-1.log 3.c.shard2.4-1.mark";
-        assert_eq!(expired(&listing(&format!("{} {kept}", old.join(" "))), 2), old);
-    }
-
-    #[test]
     fn a_base_is_due_each_day_or_when_the_log_has_outgrown_it() {
         let time = "2026-12-18-10-15-30";
-        let is_due = |log_bytes, later| {
+        let is_due = |log_bytes, later, largest_bytes| {
             let files =
                 [(format!("{time}.c.5-1.quorate"), 40 << 20), (format!("{time}.c.6-9-1.log"), log_bytes)];
             BaseBackup::newest(&Listing::from_files(&files, None))
                 .unwrap()
-                .is_outdated(stamp_ms(time).unwrap() + later)
+                .is_outdated(stamp_ms(time).unwrap() + later, largest_bytes)
         };
-        assert!(!is_due(79 << 20, BASE_AGE_MAX_MS - 1000));
-        assert!(is_due(80 << 20, 0) && is_due(0, BASE_AGE_MAX_MS));
+        assert!(!is_due(79 << 20, BASE_AGE_MAX_MS - 1000, 0));
+        assert!(is_due(80 << 20, 0, 0) && is_due(0, BASE_AGE_MAX_MS, 0));
+        assert!(!is_due(199 << 20, 0, 100 << 20) && is_due(200 << 20, 0, 100 << 20), "after a mass deletion");
     }
 }

@@ -11,7 +11,8 @@
 //! | `schedule` | chooses the node that ships backups, and runs the shipper there |
 //! | `retention` | the log that every node retains for the shipper |
 //! | `shipper` | log shipping, scheduling of base backups, periodic checks of the location |
-//! | `chain` | the files that a restore needs, and those that have expired |
+//! | `chain` | the files that a restore needs |
+//! | `expiry` | the files that have expired, and their removal |
 //! | `history`, `positions` | whether the files are the cluster's own history; the identity of a base backup |
 //! | `runtime`, `memory_store` | threads, or the event loop and the location of a simulated node |
 //! | `window` | how far back a restore can go |
@@ -31,6 +32,7 @@ mod bucket;
 mod chain;
 pub mod cli;
 pub(crate) mod compression;
+mod expiry;
 mod history;
 mod http;
 mod listing;
@@ -63,6 +65,7 @@ use quorate_client::login::Login;
 use quorate_replica::backup::log_archive::Name;
 
 use compression::Recipients;
+use expiry::Policy;
 use history::{ChainEnds, Relation};
 use listing::{Listing, write_head};
 use runtime::block_on;
@@ -89,7 +92,7 @@ pub fn run(command: &cli::Backup) -> anyhow::Result<()> {
     let saver = Saver {
         store,
         recipients: Recipients::parse(command.encrypt_to.iter().map(String::as_str))?,
-        keep: command.keep.map(|keep| keep as usize),
+        policy: command.keep.map_or(Policy::All, |keep| Policy::Count(keep as usize)),
         rate: command.rate,
         progress: Progress::default(),
     };
@@ -110,9 +113,9 @@ pub fn run(command: &cli::Backup) -> anyhow::Result<()> {
         shards => format!("everything in {shards} shards"),
     };
     writeln!(io::stdout(), "{}: {bytes} bytes, {what}", saver.store.display_path(&name.to_string()))?;
-    if saver.keep.is_some() {
+    if command.keep.is_some() {
         let removed = Listing::read(&saver.store, Some(&name.cluster))
-            .and_then(|all| saver.remove_expired(&all, &AtomicBool::new(false)));
+            .and_then(|mut all| saver.remove_expired(&mut all, &AtomicBool::new(false)));
         removed.context("the backup is complete, but old backups could not be removed (--keep)")?;
     }
     Ok(())
@@ -121,7 +124,8 @@ pub fn run(command: &cli::Backup) -> anyhow::Result<()> {
 /// Writes one base backup to a local directory.
 pub fn back_up_to(login: &Login, addr: &str, dir: &std::path::Path) -> anyhow::Result<()> {
     let (store, recipients) = (Store::Directory(dir.to_owned()), Recipients::parse(std::iter::empty())?);
-    let saver = Saver { store, recipients, keep: None, rate: u32::MAX, progress: Progress::default() };
+    let saver =
+        Saver { store, recipients, policy: Policy::All, rate: u32::MAX, progress: Progress::default() };
     block_on(save_base(&saver, RemoteSource::connect(login, addr)?.snapshot(), login, addr))?;
     Ok(())
 }

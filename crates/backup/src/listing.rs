@@ -1,10 +1,11 @@
 //! The contents of a backup location, derived from its file names.
 //!
-//! Besides the files that [`Name`] and [`crate::positions`] describe, a cluster has two kinds of metadata files:
+//! Besides the files that [`Name`] and [`crate::positions`] describe, a cluster has three kinds of metadata files:
 //!
 //! - The *head* file names the newest base backup and the newest log file of each shard, one per line. It distinguishes an incomplete
 //!   listing, or a location that has lost its newest files, from a cluster that has stopped writing. Its last line may be the [`Sizes`].
 //! - An empty [`KeyMarker`] file records the public keys that a base backup is encrypted for, which the age format does not reveal.
+//! - An empty *start* file names the base backup before which the log has expired. It distinguishes that from a loss of files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::{fmt, io};
@@ -15,6 +16,7 @@ use quorate_replica::backup::log_archive::{Name, Packing};
 use crate::store::Store;
 
 const HEAD: &str = ".head";
+const START: &str = ".start";
 const HEAD_BYTES_MAX: u64 = 1 << 20;
 /// The head file is read after the listing and may name a newer file. In that case the location is listed again, up to this many times.
 const LIST_ATTEMPTS: usize = 3;
@@ -67,6 +69,8 @@ pub(crate) struct Listing {
     /// Base backups, marks and log files, with their sizes.
     pub(crate) files: BTreeMap<Name, u64>,
     pub(crate) keys: Vec<KeyMarker>,
+    /// The base backups that the start files name, without their packing.
+    pub(crate) log_starts: Vec<Name>,
     /// Files that a head file names, but that are gone and not superseded by a newer file.
     pub(crate) missing: Vec<Name>,
     pub(crate) sizes: Vec<Sizes>,
@@ -119,7 +123,9 @@ impl Listing {
             files.iter().filter_map(|(file, bytes)| Some((Name::parse(file).filter(is_meant)?, *bytes)));
         let keys =
             files.iter().filter_map(|(file, _)| KeyMarker::parse(file)).filter(|key| is_meant(&key.base));
-        Self { files: named.collect(), keys: keys.collect(), ..Self::default() }
+        let starts = files.iter().filter_map(|(file, _)| file.strip_suffix(START));
+        let starts = starts.filter_map(|base| Name::parse(&format!("{base}.quorate")).filter(is_meant));
+        Self { files: named.collect(), keys: keys.collect(), log_starts: starts.collect(), ..Self::default() }
     }
 
     fn has_or_supersedes(&self, name: &Name) -> bool {
@@ -130,6 +136,11 @@ impl Listing {
             other.cluster == name.cluster && (!name.is_backup() || other.is_backup() && other >= name)
         })
     }
+}
+
+/// `TIME.CLUSTER.LAST-TERM.start`
+pub(crate) fn start_name(Name { time, cluster, last, term, .. }: &Name) -> String {
+    format!("{time}.{cluster}.{last}-{term}{START}")
 }
 
 fn head_name(store: &Store, cluster: &str) -> String {

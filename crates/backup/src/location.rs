@@ -43,7 +43,8 @@ pub fn open(env: &Env, from: &str, options: &ReadOptions) -> anyhow::Result<Reco
     let path = Path::new(from);
     let archive = |place: &str, one: Option<Name>| -> anyhow::Result<RecoverySource> {
         let store = Store::open(place, options.credentials)?;
-        let Listing { files, missing, .. } = Listing::read(&store, one.as_ref().map(|one| &*one.cluster))?;
+        let Listing { files, missing, log_starts, .. } =
+            Listing::read(&store, one.as_ref().map(|one| &*one.cluster))?;
         let names = select_cluster(
             place,
             files.into_keys().chain(missing.clone()).collect(),
@@ -53,11 +54,13 @@ pub fn open(env: &Env, from: &str, options: &ReadOptions) -> anyhow::Result<Reco
             warn_of_reversed_order(&names)?;
         }
         let keys = options.identity.clone();
+        let log_start = log_starts.into_iter().filter(|start| start.cluster == names[0].cluster).max();
         let found = BackupFiles {
             store,
             location: place.to_owned(),
             names,
             missing,
+            log_start,
             keys,
             unpacked: Default::default(),
         };
@@ -151,6 +154,7 @@ struct BackupFiles {
     names: Vec<Name>,
     /// The files in `names` that only the head file mentions. A restore that needs one of them fails.
     missing: Vec<Name>,
+    log_start: Option<Name>,
     keys: Vec<PathBuf>,
     /// The unpacked copies of the most recently opened log file and base backup.
     unpacked: [RefCell<Option<(Name, NamedTempFile)>>; 2],
@@ -190,5 +194,9 @@ impl ArchiveStore for BackupFiles {
 
     fn location(&self) -> String {
         self.location.clone()
+    }
+
+    fn log_start(&self) -> Option<Name> {
+        self.log_start.clone()
     }
 }

@@ -13,6 +13,7 @@ pub(crate) enum WarningKind {
     Chain,
     Check,
     Retention,
+    Space,
 }
 
 /// The state of the backups that this process ships.
@@ -38,6 +39,14 @@ pub struct BackupStats {
     /// The last shipped entry of each shard. `None` while the log of that shard waits for a new base backup.
     pub(crate) shipped: Vec<Option<u64>>,
     pub(crate) warnings: BTreeMap<WarningKind, String>,
+}
+
+impl BackupStats {
+    /// Whether the location has so little space that the log expires sooner than `backup-window` says, or soon will.
+    #[must_use]
+    pub fn is_short_of_space(&self) -> bool {
+        self.warnings.contains_key(&WarningKind::Space)
+    }
 }
 
 /// A handle to the [`BackupStats`], shared between threads.

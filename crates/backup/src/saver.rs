@@ -11,9 +11,9 @@ use quorate_replica::backup::BackupVerifier;
 use quorate_replica::backup::log_archive::{self, Name, Packing};
 use quorate_replica::backup::position::PositionId;
 
-use crate::chain;
 use crate::compression::Recipients;
-use crate::listing::{KeyMarker, Listing};
+use crate::expiry::Policy;
+use crate::listing::KeyMarker;
 use crate::positions::{self, Position};
 use crate::progress::Progress;
 use crate::runtime::sleep;
@@ -24,8 +24,7 @@ use crate::store::{NewFile, Store};
 pub(crate) struct Saver {
     pub(crate) store: Store,
     pub(crate) recipients: Recipients,
-    /// The number of base backups to retain. `None` retains all.
-    pub(crate) keep: Option<usize>,
+    pub(crate) policy: Policy,
     /// The rate limit for base backups, in megabytes per second.
     pub(crate) rate: u32,
     pub(crate) progress: Progress,
@@ -142,19 +141,6 @@ impl Saver {
             written.and_then(|()| file.finish()?.finish()).with_context(|| self.cannot_write(&name))?;
         self.progress.update(|stats| stats.bytes += entries.len() as u64);
         Ok((name, stored))
-    }
-
-    /// Removes the base backups beyond `keep`, and the log that only they need.
-    pub(crate) fn remove_expired(&self, listing: &Listing, is_cancelled: &AtomicBool) -> anyhow::Result<()> {
-        let expired = self.keep.map(|keep| chain::expired(listing, keep)).unwrap_or_default();
-        for file in expired.iter().take_while(|_| !is_cancelled.load(Ordering::Relaxed)) {
-            self.store.remove(file)?;
-            if let Some(base) = Name::parse(file).filter(Name::is_backup) {
-                self.store.remove(&positions::file_name(&self.store, &base))?;
-                tracing::info!("{}: removed", self.store.display_path(file));
-            }
-        }
-        Ok(())
     }
 
     fn cannot_write(&self, name: &Name) -> String {

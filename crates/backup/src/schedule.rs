@@ -24,6 +24,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_local;
 
 use crate::compression::Recipients;
+use crate::expiry::Policy;
 use crate::memory_store::MemoryStore;
 use crate::progress::{Progress, WarningKind};
 use crate::retention::Retention;
@@ -139,10 +140,20 @@ async fn within_timeout<T, E: fmt::Display>(work: impl Future<Output = Result<T,
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Settings {
     to: String,
-    keep: usize,
+    policy: Policy,
     rate: u32,
     recipients: String,
     credentials: Credentials,
+}
+
+fn policy_of(config: &Config) -> Policy {
+    match config.backup_keep() {
+        None => {
+            Policy::Age { window_ms: config.backup_window().as_millis() as u64, days: config.backup_days() }
+        }
+        Some(0) => Policy::All,
+        Some(keep) => Policy::Count(keep.max(2)),
+    }
 }
 
 impl Settings {
@@ -151,7 +162,7 @@ impl Settings {
             config.get("backup-credentials").and_then(|name| Credentials::from_str(&name, true).ok());
         Self {
             to: config.backup_to().to_string(),
-            keep: config.backup_keep(),
+            policy: policy_of(config),
             rate: config.backup_rate(),
             recipients: config.backup_encrypt_to().to_string(),
             credentials: credentials.unwrap_or_default(),
@@ -167,7 +178,7 @@ impl Settings {
         Ok(Saver {
             store,
             recipients: Recipients::parse(self.recipients.split([' ', ',']).filter(|key| !key.is_empty()))?,
-            keep: Some(self.keep).filter(|keep| *keep > 0).map(|keep| keep.max(2)),
+            policy: self.policy,
             rate: self.rate,
             progress: progress.clone(),
         })
@@ -188,14 +199,20 @@ impl Schedule {
         let mut retention = Retention::default();
         loop {
             let (stats, is_enabled) = (self.progress.stats(), !self.config.backup_to().is_empty());
+            let has_cause = stats.warnings.keys().any(|kind| *kind != WarningKind::Space);
             let mut warnings: Vec<String> = stats.warnings.into_values().collect();
-            let behind = stats.complete_ms.filter(|ms| ms + LAG_MAX_MS < wall_ms() && warnings.is_empty());
+            let behind = stats.complete_ms.filter(|ms| ms + LAG_MAX_MS < wall_ms() && !has_cause);
             warnings.extend(behind.map(|ms| {
                 format!("nothing has been saved to {} since {}", redacted(&self.config.backup_to()), utc(ms))
             }));
             self.cluster
                 .set_process_warning("backup", Some(warnings.join("; ")).filter(|text| !text.is_empty()));
-            self.cluster.set_backups(BackupState { is_enabled, complete_ms: stats.complete_ms });
+            self.cluster.set_backups(BackupState {
+                is_enabled,
+                complete_ms: stats.complete_ms,
+                since_ms: stats.window.map(|window| window.since_ms),
+                oldest_ms: stats.window.map(|window| window.oldest_ms),
+            });
             requested.store(node.base_backup_requested_at().unwrap_or(0), Ordering::Relaxed);
             let replicas = node.replicas();
             let applied =

@@ -112,6 +112,8 @@ struct Shipper<'scope, 'env> {
     cluster: String,
     cursors: Vec<ShardCursor>,
     base: Option<BaseBackup>,
+    /// The size of the largest base backup at the last check.
+    largest_base_bytes: u64,
     /// The current state cannot be restored until a new base backup is published.
     needs_base: bool,
     /// The time of the first base backup of a chain, until the shipped log reaches it. An earlier time cannot be restored.
@@ -147,6 +149,7 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
             cluster,
             cursors: Vec::new(),
             base: None,
+            largest_base_bytes: 0,
             needs_base: false,
             earliest_ms: 0,
             is_paused: false,
@@ -232,6 +235,8 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
         self.sizes.extend(
             sizes.into_iter().filter(|(name, _)| written.get(name.shard).is_some_and(|end| name.last > *end)),
         );
+        let bases = listing.files.iter().filter(|(name, _)| name.is_backup());
+        self.largest_base_bytes = bases.map(|(_, bytes)| *bytes).max().unwrap_or(0);
         let before =
             std::mem::replace(&mut self.base, BaseBackup::newest(&listing)).map(|base| base.name().clone());
         let expected = before.or(listing.missing.iter().find(|name| name.is_backup()).cloned());
@@ -260,7 +265,7 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
                 }
             }
         }
-        let window = RestorableWindow::of(&listing, self.saver.keep).filter(|_| !self.needs_base);
+        let window = RestorableWindow::of(&listing).filter(|_| !self.needs_base);
         self.saver.progress.update(|stats| stats.window = window);
     }
 
@@ -309,15 +314,10 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
             return Ok(None);
         }
         let (saver, cluster, is_cancelled) = (self.saver, self.cluster.clone(), self.is_cancelled);
-        let needs_retention = std::mem::take(&mut self.needs_retention);
+        self.needs_retention = false;
         let check = async move || {
-            let listing = Listing::read(&saver.store, Some(&cluster))?;
-            if needs_retention {
-                let warning = saver.remove_expired(&listing, is_cancelled).err().map(|error| {
-                    format!("old backups cannot be removed: {error:#}. If a lifecycle rule of the store removes them, set backup-keep to 0")
-                });
-                saver.progress.warn(WarningKind::Retention, warning);
-            }
+            let mut listing = Listing::read(&saver.store, Some(&cluster))?;
+            saver.apply_retention(&mut listing, is_cancelled);
             Ok(listing)
         };
         let written =
@@ -330,7 +330,7 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
     async fn poll_upload(&mut self, source: &mut impl Source) -> anyhow::Result<bool> {
         let Some(uploading) = &mut self.uploading else {
             let is_due = |base: &BaseBackup| {
-                base.log_bytes > 0 && base.is_outdated(wall_ms())
+                base.log_bytes > 0 && base.is_outdated(wall_ms(), self.largest_base_bytes)
                     || source.base_requested_at() >= Some(base.name().last)
             };
             // The listing of a running check would lack the new base backup.

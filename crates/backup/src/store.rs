@@ -112,6 +112,13 @@ impl Store {
         }
     }
 
+    /// The free and the total bytes of a directory's file system.
+    pub(crate) fn space(&self) -> Option<(u64, u64)> {
+        let Self::Directory(dir) = self else { return None };
+        let disk = rustix::fs::statvfs(dir).ok().filter(|disk| disk.f_blocks > 0)?;
+        Some((disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
+    }
+
     /// The name of a metadata file. In a directory it is hidden, so that the newest visible file is a backup.
     pub(crate) fn hidden_name(&self, file: &str) -> String {
         if let Self::Directory(_) = self { format!(".{file}") } else { file.to_owned() }

@@ -77,6 +77,10 @@ pub struct NodeView {
     pub reads_first_shard: bool,
     /// Every write acknowledged before this time (Unix milliseconds) is in a backup. Only the node that ships the backups reports it.
     pub backups_complete_ms: Option<u64>,
+    /// Every moment from this time on can be restored.
+    pub backups_since_ms: Option<u64>,
+    /// The time of the oldest base backup.
+    pub backups_oldest_ms: Option<u64>,
     /// Whether `backup-to` is set.
     pub backups_enabled: bool,
     /// How many more voters may fail, as the minimum over all shards; -1 if a quorum is lost. Older versions do not report it.
@@ -257,6 +261,8 @@ pub fn node_view(client: &mut Client) -> io::Result<NodeView> {
         not_ready: fields.number("ready").filter(|ready| *ready == 0).map(|_| fields.text("not-ready")),
         reads_first_shard: fields.number("reads-first-shard") == Some(1),
         backups_complete_ms: fields.number("backups-complete-ms"),
+        backups_since_ms: fields.number("backups-since-ms"),
+        backups_oldest_ms: fields.number("backups-oldest-ms"),
         backups_enabled: fields.number("backups-enabled") == Some(1),
         failures_to_spare: fields.get("failures-to-spare").and_then(Value::as_int),
         shards: Vec::new(),

@@ -21,6 +21,8 @@ use quorate_resp::{Value, ValueDecoder, ValueLimits, encode_command};
 use quorate_tls::client::BlockingStream;
 use tokio_rustls::rustls::ClientConfig;
 
+const NOT_THE_CLIENT_PORT: &str = "this is an HTTP port. Use the client port, which by default is 3000 lower";
+
 /// The size of the read buffer.
 const READ_BYTES: usize = 64 << 10;
 
@@ -121,6 +123,9 @@ impl Client {
                 Ok(Some(Value::Push(_))) => {}
                 Ok(Some(reply)) => return Ok(reply),
                 Ok(None) => self.read()?,
+                Err(_) if self.chunk.starts_with(b"HTTP/") => {
+                    return Err(io::Error::new(io::ErrorKind::InvalidData, NOT_THE_CLIENT_PORT));
+                }
                 Err(error) => return Err(io::Error::new(io::ErrorKind::InvalidData, error)),
             }
         }

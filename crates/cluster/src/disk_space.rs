@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_env::{Disk, Space, clock};
-use quorate_replica::DiskSpace;
+use quorate_env::{Disk, Instant, Space, clock};
+use quorate_replica::{DiskPressure, DiskSpace, DiskVerdict, SnapshotNeed};
 use tokio::sync::oneshot;
 
 use crate::config::Config;
@@ -14,39 +14,88 @@ use crate::membership::Cluster;
 
 /// How often free space is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The default for `disk-free-min`. On a small disk, 10 % of its size is used instead.
+/// The reserve for the log. On a small disk, 10 % of its size is used instead.
 const FREE_MIN: u64 = 512 << 20;
+const NEARLY_FULL: &str = "the disk is nearly full, and the node keeps only the files that it needs. Add space before writes are refused";
+/// Pressure raises a warning once the measures against it have had this long.
+const WARNING_DELAY: Duration = Duration::from_secs(5);
 
-/// The minimum free space. Unless it is configured (`given`), it is at least one log segment.
-fn min_free(space: Space, given: u64, segment: u64) -> u64 {
-    if given == 0 { FREE_MIN.min(space.size / 10).max(segment) } else { given }
+/// The parameters that decide about free space.
+#[derive(Clone, Copy)]
+struct Policy {
+    /// `disk-free-min`
+    given: u64,
+    segment: u64,
 }
 
-/// Whether so little space is left that the log must not grow at all.
-fn is_exhausted(room: DiskSpace, segment: u64) -> bool {
-    room.free < (room.least / 4).max(segment).min(room.least)
+impl Policy {
+    /// The space that stays free for the log by default.
+    fn log_reserve(self, space: Space) -> u64 {
+        FREE_MIN.min(space.size / 10).max(self.segment)
+    }
+
+    /// Below this part of a reserve, the log must not grow at all.
+    fn exhausted_below(self, reserve: u64) -> u64 {
+        (reserve / 4).max(self.segment).min(reserve)
+    }
+
+    /// `need` is as of the measurement. Snapshots have taken `queued` more bytes since.
+    fn judge(self, space: Space, need: SnapshotNeed, queued: u64, was_short: bool) -> DiskVerdict {
+        let default_reserve = self.log_reserve(space);
+        let reserve = if self.given == 0 { default_reserve } else { self.given };
+        // The free space falls by a whole segment at once, which must not take the room of the snapshot.
+        let unwritten = need.bytes.saturating_sub(need.written) + self.segment.min(need.bytes);
+        let least = if self.given == 0 { reserve + unwritten } else { reserve };
+        let room = DiskSpace::measured(space.free, least, was_short);
+
+        let margin = default_reserve.max(need.bytes / 4);
+        let pressure = if room.is_short || space.free < least.saturating_add(margin / 2) {
+            DiskPressure::Severe
+        } else if space.free < least.max(default_reserve + unwritten).saturating_add(margin) {
+            DiskPressure::Moderate
+        } else {
+            DiskPressure::None
+        };
+
+        let for_log = self.exhausted_below(reserve.min(default_reserve));
+        DiskVerdict {
+            space: Some(room),
+            free_without_unfinished: space.free + need.written,
+            pressure,
+            drops_older_snapshot: pressure > DiskPressure::None
+                || space.free < default_reserve + unwritten + need.bytes + margin,
+            for_snapshots: space.free.saturating_sub(for_log + for_log / 4 + queued),
+            log_bytes_max: margin / 2,
+            refuses_entries: space.free < self.exhausted_below(reserve),
+        }
+    }
 }
 
 impl Cluster {
     /// Monitors this node's free disk space for as long as the node runs.
     pub async fn watch_disk(self, disk: Arc<dyn Disk>, config: Config) {
         let consensus = self.consensus();
-        let (segment, mut reported) = (config.segment_size(), (false, false));
+        let (mut reported, mut relaxed_at) = ((false, false), Instant::now());
         loop {
             let (tx, rx) = oneshot::channel();
+            let need = consensus.snapshot_need();
             disk.space(consensus.identity().dir(), Box::new(move |space| _ = tx.send(space)));
             let space = rx.await.unwrap_or(None);
+
+            let policy = Policy { given: config.disk_free_min(), segment: config.segment_size() };
             let was_short = consensus.disk_space().is_some_and(|room| room.is_short);
-            let room = space.map(|space| {
-                DiskSpace::measured(space.free, min_free(space, config.disk_free_min(), segment), was_short)
-            });
-            let liveness = self.liveness_with(room);
+            let queued = consensus.snapshot_need().taken - need.taken;
+            let judge = |space| policy.judge(space, need, queued, was_short);
+            let mut verdict = space.map(judge).unwrap_or_default();
+            let liveness = self.liveness_with(verdict.space);
             let is_full = liveness.is_out_of_space() || self.placed_shard_is_out_of_space(&liveness);
             // While the others have space, this node may stop its log and fall behind. Once writes are rejected cluster-wide, the remaining
             // entries are small and it must accept them.
-            consensus.set_disk_space(room, !is_full && room.is_some_and(|room| is_exhausted(room, segment)));
+            verdict.refuses_entries &= !is_full;
+            consensus.set_disk_space(verdict);
             self.set_full(is_full);
-            let is_short = room.is_some_and(|room| room.is_short);
+
+            let is_short = verdict.space.is_some_and(|room| room.is_short);
             if reported != (is_short, is_full) {
                 reported = (is_short, is_full);
                 match liveness.disk_warnings(is_full).first() {
@@ -54,6 +103,13 @@ impl Cluster {
                     None => tracing::info!("free disk space is sufficient again"),
                 }
             }
+            if verdict.pressure == DiskPressure::None || is_short {
+                relaxed_at = Instant::now();
+            }
+            self.set_process_warning(
+                "disk",
+                (relaxed_at.elapsed() >= WARNING_DELAY).then(|| NEARLY_FULL.to_owned()),
+            );
             if is_short && !is_full {
                 self.transfer_to_voter_with_space(&liveness).await;
             }
@@ -85,9 +141,14 @@ impl Cluster {
 mod tests {
     use super::*;
 
+    fn judge(given: u64, segment: u64, free: u64, size: u64, need: SnapshotNeed) -> DiskVerdict {
+        Policy { given, segment }.judge(Space { free, size }, need, 0, false)
+    }
+
     #[test]
     fn exhausted_space_is_distinguished_from_low_space() {
-        let spent = |free, least, segment| is_exhausted(DiskSpace { free, least, is_short: true }, segment);
+        let spent =
+            |free, least, segment| judge(least, segment, free, 1000, SnapshotNeed::default()).refuses_entries;
         assert!(spent(99, 400, 10) && !spent(100, 400, 10));
         assert!(spent(199, 400, 200) && !spent(200, 400, 200), "a segment does not fit");
         assert!(!spent(1, 1, 200), "disk-free-min 1 disables the check");
@@ -95,8 +156,28 @@ mod tests {
 
     #[test]
     fn a_tenth_of_a_small_disk_stays_free() {
-        let of = |size, given, segment| min_free(Space { free: 0, size }, given, segment);
+        let of = |size, given, segment| {
+            judge(given, segment, 0, size, SnapshotNeed::default()).space.unwrap().least
+        };
         assert_eq!(of(1 << 40, 0, 64 << 20), 512 << 20);
         assert_eq!((of(1000, 0, 10), of(1000, 0, 200), of(1000, 7, 200)), (100, 200, 7));
+    }
+
+    #[test]
+    fn a_node_frees_space_first_and_refuses_writes_while_its_snapshot_fits() {
+        let need = SnapshotNeed { bytes: 200, ..SnapshotNeed::default() };
+        let at = |free| judge(0, 10, free, 1000, need);
+        assert_eq!(at(410).pressure, DiskPressure::None);
+        assert_eq!(at(409).pressure, DiskPressure::Moderate);
+        assert_eq!(at(359).pressure, DiskPressure::Severe);
+        assert!(!at(310).space.unwrap().is_short && at(309).space.unwrap().is_short);
+        assert!((200..309).contains(&at(309).for_snapshots));
+    }
+
+    #[test]
+    fn a_snapshot_takes_its_space_from_the_reserve() {
+        let need = SnapshotNeed { bytes: 200, written: 150, taken: 150 };
+        assert!(!judge(0, 10, 160, 1000, need).space.unwrap().is_short);
+        assert!(judge(0, 10, 159, 1000, need).space.unwrap().is_short);
     }
 }

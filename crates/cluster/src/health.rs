@@ -10,13 +10,15 @@ use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
-use quorate_replica::{Consensus, DiskSpace, Role};
+use quorate_replica::{Consensus, DiskSpace, Role, StartProgress};
 use tokio::sync::Notify;
 
 use crate::failure_detector::{Liveness, MEMBER_TIMEOUT, MemberLiveness};
 use crate::membership::Cluster;
 use crate::placement::replicas::list;
 
+/// The progress of a start is shown once it has taken this long.
+const PROGRESS_DELAY: Duration = Duration::from_secs(1);
 /// A node is ready if it has completed a linearizable read that began within this time, or within twice the maximum election timeout if
 /// that is longer.
 const READ_AGE_MAX: Duration = Duration::from_millis(750);
@@ -41,6 +43,10 @@ pub struct BackupState {
     pub is_enabled: bool,
     /// Everything acknowledged before this Unix time in milliseconds can be restored. Known only on the node that ships the backups.
     pub complete_ms: Option<u64>,
+    /// Every moment from this time up to `complete_ms` can be restored.
+    pub since_ms: Option<u64>,
+    /// The time of the oldest base backup.
+    pub oldest_ms: Option<u64>,
 }
 
 /// The lifecycle phase and warnings of a node.
@@ -123,12 +129,24 @@ impl Cluster {
             }
             SERVING => {}
             STOPPING => return Some("the node is stopping".to_owned()),
-            _ => return Some("the node is starting".to_owned()),
+            _ => {
+                let progress = self.start_progress().filter(|progress| progress.spent >= PROGRESS_DELAY);
+                return Some(format!(
+                    "the node is starting{}",
+                    progress.map(|it| format!(": {it}")).unwrap_or_default()
+                ));
+            }
         }
         if is_injected(Bug::ReadyWhileLeaderIsKnown) {
             return self.view().leader.is_none().then(|| "no leader is known".to_owned());
         }
         self.read_failure()
+    }
+
+    /// The progress of the shard whose start has the most time left.
+    #[must_use]
+    pub fn start_progress(&self) -> Option<StartProgress> {
+        self.groups().iter().filter_map(|shard| shard.start_progress()).max_by_key(StartProgress::time_left)
     }
 
     /// Whether this node is ready, apart from logs other than log 0.

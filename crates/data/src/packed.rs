@@ -8,7 +8,7 @@ use std::{
     ops::{Deref, Range},
 };
 
-use quorate_memory::{Footprint, Visitor};
+use quorate_memory::{Footprint, Mover, Visitor};
 use smallvec::SmallVec;
 
 /// A count followed by length-prefixed strings. A count or length takes 1 byte below 128, and 5 bytes otherwise.
@@ -289,6 +289,10 @@ fn encode_len(len: usize) -> ([u8; 5], usize) {
 impl Footprint for Packed {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         self.0.visit(visitor);
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        self.0.relocate(mover);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{borrow::Borrow, cmp::Ordering, fmt, sync::Arc};
 
-use quorate_memory::{Footprint, Visitor};
+use quorate_memory::{Footprint, Mover, Visitor};
 
 /// The maximum length that is stored inline.
 const INLINE_LEN_MAX: usize = 22;
@@ -97,6 +97,12 @@ impl Footprint for SmallBytes {
         match &self.0 {
             Repr::Inline { .. } => {}
             Repr::Heap(bytes) => bytes.visit(visitor),
+        }
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        if let Repr::Heap(bytes) = &mut self.0 {
+            bytes.relocate(mover);
         }
     }
 }

@@ -15,7 +15,7 @@ use std::cmp::Ordering;
 use std::fmt;
 use std::sync::Arc;
 
-use quorate_memory::{Footprint, Visitor};
+use quorate_memory::{Footprint, Mover, Visitor};
 
 use search::{ByKey, ByPosition, Descent};
 
@@ -457,6 +457,13 @@ impl<E: Footprint> Footprint for Tree<E> {
             Node::Inner(children) => visitor.root(children, self.root.height()),
         }
     }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        match &mut self.root {
+            Node::Leaf(elements) => elements.relocate(mover),
+            Node::Inner(children) => children.relocate(mover),
+        }
+    }
 }
 
 impl<E: Footprint> Footprint for Child<E> {
@@ -465,6 +472,13 @@ impl<E: Footprint> Footprint for Child<E> {
         match &self.node {
             Node::Leaf(elements) => visitor.child(elements),
             Node::Inner(children) => visitor.child(children),
+        }
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        match &mut self.node {
+            Node::Leaf(elements) => elements.relocate(mover),
+            Node::Inner(children) => children.relocate(mover),
         }
     }
 }

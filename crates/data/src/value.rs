@@ -1,6 +1,6 @@
 //! [`Value`]: the value of a key, of any type.
 
-use quorate_memory::{Footprint, Visitor};
+use quorate_memory::{Footprint, Mover, Visitor};
 
 use crate::{
     collection::{Collection, kind},
@@ -300,6 +300,22 @@ impl Footprint for Value {
             Self::Json(document) => document.visit(visitor),
             Self::Bloom(filter) => filter.visit(visitor),
             Self::Cuckoo(filter) => filter.visit(visitor),
+        }
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        match self {
+            Self::String(string) => string.relocate(mover),
+            Self::List(list) => list.relocate(mover),
+            Self::Set(set) => set.relocate(mover),
+            Self::Hash(hash) => hash.relocate(mover),
+            Self::SortedSet(set) => set.relocate(mover),
+            Self::Stream(stream) => stream.relocate(mover),
+            Self::Lock(lock) => lock.relocate(mover),
+            Self::Queue(queue) => queue.relocate(mover),
+            Self::Json(document) => document.relocate(mover),
+            Self::Bloom(filter) => filter.relocate(mover),
+            Self::Cuckoo(filter) => filter.relocate(mover),
         }
     }
 }

@@ -119,7 +119,7 @@ pub trait Disk: Send + Sync {
     }
 
     /// Reports the free space of the file system that holds a directory, or `None` if it is unknown. Never blocks: `found` is called like a
-    /// completion.
+    /// completion, after the operations that [`Queue::Snapshot`] already has.
     fn space(&self, _dir: &Path, found: Box<dyn FnOnce(Option<Space>) + Send>) {
         found(None);
     }

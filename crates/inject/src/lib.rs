@@ -608,6 +608,16 @@ ProxyRepeatsWrites,
     HandlerPanics,
     /// The node that ships backups never compares the backup location with what it has written there.
     BackupChainUnchecked,
+    /// Retention also removes the base backup from which the start of the window is restored.
+    BackupsExpireEarly,
+    /// A snapshot that fails stops the node.
+    FailedSnapshotStopsNode,
+    /// A snapshot may take the space that the log needs.
+    SnapshotFillsDisk,
+    /// The reserve of a disk does not grow with the size of the next snapshot.
+    NoRoomKeptForSnapshot,
+    /// A node under disk pressure frees space only after a new snapshot.
+    OnlySnapshotFreesDisk,
     /// A restore does not notice that a log file ends before the last entry that its name states.
     LogFileEndUnchecked,
     /// A slot migration continues while writes are refused for lack of disk space.

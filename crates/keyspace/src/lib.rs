@@ -112,6 +112,7 @@ pub use entry::timers::{JobStatus, QueueStats};
 pub use entry::txn_records::TxnRecord;
 pub use entry::workspace::remote_read::RemoteRead;
 pub use entry::workspace::{BlockedCommand, RunResult, Workspace};
+pub use quorate_memory::{IsSparse, Mover};
 pub use restore::key_chunks::{PENDING_KEYS_SETTING, open_chunk, progress_step, seal_chunk};
 pub use state::access_set::{AllKeys, WRITES_TOO_LARGE};
 pub use state::blocked_clients::{BlockedId, BlockedOn, UnblockReason};

@@ -511,6 +511,18 @@ impl Log {
         });
     }
 
+    /// Sets whether obsolete segments are kept for recycling. If not, those that are kept are removed.
+    pub fn set_keeps_spares(&self, keeps_spares: bool) {
+        let has_spares = {
+            let mut state = self.shared.state();
+            state.keeps_spares = keeps_spares;
+            !state.spares.is_empty()
+        };
+        if has_spares && !keeps_spares {
+            self.shared.remove_obsolete_segments();
+        }
+    }
+
     /// Counters and sizes.
     pub fn stats(&self) -> Stats {
         self.shared.state().stats()

@@ -75,6 +75,8 @@ pub(crate) struct LogState {
     pub(crate) removing: bool,
     /// Former segment files, kept for recycling.
     pub(crate) spares: Vec<PathBuf>,
+    /// False while the disk needs their space.
+    pub(crate) keeps_spares: bool,
     /// The number in the next spare's file name.
     pub(crate) next_spare: u64,
     /// Completions to call, in order.
@@ -178,6 +180,7 @@ impl LogState {
             keeps_orphans: false,
             removing: false,
             spares: Vec::new(),
+            keeps_spares: true,
             next_spare: 1,
             ready: VecDeque::new(),
             delivering: false,
@@ -622,6 +625,9 @@ impl LogState {
             return removals;
         }
         removals.files = std::mem::take(&mut self.orphans);
+        if !self.keeps_spares {
+            removals.files.append(&mut self.spares);
+        }
         while let (Some(oldest), Some(next)) = (self.segments.front(), self.segments.get(1))
             && oldest.live == 0
             && self.syncing != Some(oldest.id)
@@ -632,7 +638,11 @@ impl LogState {
             let is_whole = oldest.id.run == self.run.number
                 && oldest.file_bytes == self.options.segment_bytes
                 && oldest.offset(next.start) <= self.options.segment_bytes;
-            if is_whole && !self.closed && self.spares.len() + removals.spares.len() < SPARES_MAX {
+            if is_whole
+                && self.keeps_spares
+                && !self.closed
+                && self.spares.len() + removals.spares.len() < SPARES_MAX
+            {
                 removals.spares.push((path, spare_path(&self.dir, self.next_spare)));
                 self.next_spare += 1;
             } else {

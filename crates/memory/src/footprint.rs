@@ -5,6 +5,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use crate::mover::Mover;
 use crate::size_class::allocated_bytes;
 
 /// The reference counts in front of the contents of an `Arc`.
@@ -18,6 +19,17 @@ const BUFFER: u16 = u16::MAX;
 pub trait Footprint: Send + Sync + 'static {
     /// Reports what the value owns, and its references.
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>);
+
+    /// Offers the same allocations to a [`Mover`].
+    fn relocate(&mut self, mover: &mut Mover);
+}
+
+/// Relocates several fields as the [parts](Mover::parts) of one value.
+#[macro_export]
+macro_rules! relocate_all {
+    ($mover:expr; $($part:expr),+) => {
+        $mover.each(&mut [$($part as &mut dyn $crate::Footprint),+], |part, mover| $crate::Footprint::relocate(&mut **part, mover))
+    };
 }
 
 /// Implements [`Footprint`] for a struct. The fields after the semicolon have no heap memory. A field that is not listed does not compile.
@@ -28,6 +40,10 @@ macro_rules! footprint {
             fn visit<'a>(&'a self, visitor: &mut $crate::Visitor<'a>) {
                 let Self { $($field,)+ $($($plain: _),+)? } = self;
                 $($crate::Footprint::visit($field, visitor);)+
+            }
+
+            fn relocate(&mut self, mover: &mut $crate::Mover) {
+                $crate::relocate_all!(mover; $(&mut self.$field),+);
             }
         }
     };
@@ -185,10 +201,14 @@ impl<'a> Visitor<'a> {
 
 impl Footprint for u8 {
     fn visit<'a>(&'a self, _: &mut Visitor<'a>) {}
+
+    fn relocate(&mut self, _: &mut Mover) {}
 }
 
 impl Footprint for u64 {
     fn visit<'a>(&'a self, _: &mut Visitor<'a>) {}
+
+    fn relocate(&mut self, _: &mut Mover) {}
 }
 
 impl<T: Footprint> Footprint for [T] {
@@ -198,11 +218,21 @@ impl<T: Footprint> Footprint for [T] {
             self.iter().for_each(|element| element.visit(visitor));
         }
     }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        if std::mem::needs_drop::<T>() {
+            mover.each(self, T::relocate);
+        }
+    }
 }
 
 impl<T: Footprint, const N: usize> Footprint for [T; N] {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         self[..].visit(visitor);
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        self[..].relocate(mover);
     }
 }
 
@@ -210,6 +240,11 @@ impl<T: Footprint> Footprint for Vec<T> {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         visitor.allocation(self.capacity() * size_of::<T>());
         self[..].visit(visitor);
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        mover.vector(self);
+        self[..].relocate(mover);
     }
 }
 
@@ -219,18 +254,46 @@ impl<T: Footprint> Footprint for VecDeque<T> {
         self.as_slices().0.visit(visitor);
         self.as_slices().1.visit(visitor);
     }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        mover.deque(self);
+        if std::mem::needs_drop::<T>() {
+            mover.parts(self.len(), |at, mover| self[at].relocate(mover));
+        }
+    }
 }
 
-impl<T: Footprint + ?Sized> Footprint for Box<T> {
+impl<T: Footprint> Footprint for Box<T> {
+    fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
+        visitor.allocation(size_of::<T>());
+        (**self).visit(visitor);
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        mover.boxed(self);
+        (**self).relocate(mover);
+    }
+}
+
+impl<T: Footprint> Footprint for Box<[T]> {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         visitor.allocation(size_of_val(&**self));
         (**self).visit(visitor);
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        mover.boxed_slice(self);
+        (**self).relocate(mover);
     }
 }
 
 impl<T: Footprint> Footprint for Option<T> {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         self.iter().for_each(|value| value.visit(visitor));
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        self.iter_mut().for_each(|value| value.relocate(mover));
     }
 }
 
@@ -239,11 +302,21 @@ impl<A: Footprint, B: Footprint> Footprint for (A, B) {
         self.0.visit(visitor);
         self.1.visit(visitor);
     }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        relocate_all!(mover; &mut self.0, &mut self.1);
+    }
 }
 
 impl<T: Footprint> Footprint for Arc<T> {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         visitor.push(self, visitor.rank_at(0), false);
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        if let Some(contents) = mover.shared(self) {
+            contents.relocate(mover);
+        }
     }
 }
 
@@ -251,5 +324,9 @@ impl Footprint for Arc<[u8]> {
     #[inline]
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         visitor.push(self, BUFFER, false);
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        mover.shared_bytes(self);
     }
 }

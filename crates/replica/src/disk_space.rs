@@ -1,17 +1,21 @@
 //! Free disk space. A node exits if its log cannot grow (R7), and the disks of a cluster fill up together. So each node reports its free
 //! space, and client writes are refused while there is still space for the cluster's own entries.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use quorate_env::clock;
+use quorate_inject::{Bug, is_injected};
 use serde::{Deserialize, Serialize};
 
 /// The cluster version from which nodes answer requests for their free space (R86).
 pub(crate) const SINCE_LEVEL: u16 = 6;
 /// How often a paused replication connection checks whether it may resume.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A snapshot of this size is always tried. It may be that of a witness, or replace a large one.
+const SMALL_SNAPSHOT_BYTES: u64 = 64 << 10;
 
 /// The free space on a node's disk.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -34,28 +38,125 @@ impl DiskSpace {
     }
 }
 
-/// The latest measurement of this node's disk.
+/// How close a disk is to refusing writes. Each level adds to the measures of the one before.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum DiskPressure {
+    /// There is enough space.
+    #[default]
+    None,
+    /// The node keeps only its newest snapshot, no log that it covers, and no spare segments. It takes snapshots sooner.
+    Moderate,
+    /// The node also retains no log for backups or for a standby region.
+    Severe,
+}
+
+/// What a node does about its free space.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct DiskVerdict {
+    /// The measurement, or `None` if the disk reports none.
+    pub space: Option<DiskSpace>,
+    /// The free bytes, and those of unfinished snapshots.
+    pub free_without_unfinished: u64,
+    /// See the type.
+    pub pressure: DiskPressure,
+    /// After the next snapshot, the present one would put the disk under pressure.
+    pub drops_older_snapshot: bool,
+    /// The bytes that snapshots may still write. The rest is left to the log.
+    pub for_snapshots: u64,
+    /// Under pressure, a snapshot is due after this much log.
+    pub log_bytes_max: u64,
+    /// The node accepts no entries from its leader, and falls behind.
+    pub refuses_entries: bool,
+}
+
+/// The space that the next snapshots of all shards need.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct SnapshotNeed {
+    /// Their estimated size.
+    pub bytes: u64,
+    /// The part of it that unfinished snapshots have already taken.
+    pub written: u64,
+    /// The bytes that all snapshots have ever taken.
+    pub taken: u64,
+}
+
+/// The state of this node's disk, which all shards share.
 #[derive(Debug, Default)]
-pub(crate) struct LocalDiskSpace {
-    space: Mutex<Option<DiskSpace>>,
-    refuses_entries: AtomicBool,
+pub(crate) struct LocalDiskSpace(Mutex<State>);
+
+#[derive(Debug, Default)]
+struct State {
+    verdict: DiskVerdict,
+    /// The estimated size of the next snapshot of each shard.
+    estimates: BTreeMap<u32, u64>,
+    written: u64,
+    taken: u64,
 }
 
 impl LocalDiskSpace {
-    pub(crate) fn get(&self) -> Option<DiskSpace> {
-        *self.space.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn set(&self, space: Option<DiskSpace>, refuses_entries: bool) {
-        *self.space.lock().unwrap_or_else(PoisonError::into_inner) = space;
-        self.refuses_entries.store(refuses_entries, Ordering::Relaxed);
+    pub(crate) fn get(&self) -> Option<DiskSpace> {
+        self.verdict().space
+    }
+
+    pub(crate) fn verdict(&self) -> DiskVerdict {
+        self.state().verdict
+    }
+
+    pub(crate) fn set(&self, verdict: DiskVerdict) {
+        self.state().verdict = verdict;
+    }
+
+    pub(crate) fn set_estimate(&self, shard: u32, bytes: u64) {
+        self.state().estimates.insert(shard, bytes);
+    }
+
+    pub(crate) fn snapshot_need(&self) -> SnapshotNeed {
+        let state = self.state();
+        SnapshotNeed { bytes: state.estimates.values().sum(), written: state.written, taken: state.taken }
     }
 
     /// Waits until this node may accept entries from its leader.
     pub(crate) async fn wait_for_space(&self) {
-        while self.refuses_entries.load(Ordering::Relaxed) {
+        while self.verdict().refuses_entries {
             clock::sleep(POLL_INTERVAL).await;
         }
+    }
+}
+
+/// The space that one unfinished snapshot has taken.
+pub(crate) struct SnapshotSpace {
+    disk: Arc<LocalDiskSpace>,
+    bytes: u64,
+}
+
+impl SnapshotSpace {
+    pub(crate) fn new(disk: Arc<LocalDiskSpace>) -> Self {
+        Self { disk, bytes: 0 }
+    }
+
+    /// Takes more space. Returns false if the log would be left without room, which would stop the node.
+    pub(crate) fn take(&mut self, bytes: u64) -> bool {
+        let mut state = self.disk.state();
+        let total = self.bytes + bytes;
+        let is_limited = state.verdict.space.is_some() && total > SMALL_SNAPSHOT_BYTES;
+        if is_limited && bytes > state.verdict.for_snapshots && !is_injected(Bug::SnapshotFillsDisk) {
+            return false;
+        }
+        state.verdict.for_snapshots = state.verdict.for_snapshots.saturating_sub(bytes);
+        state.written += bytes;
+        state.taken += bytes;
+        self.bytes = total;
+        true
+    }
+}
+
+impl Drop for SnapshotSpace {
+    fn drop(&mut self) {
+        self.disk.state().written -= self.bytes;
     }
 }
 

@@ -29,7 +29,7 @@
 //! | `changesets`, `conflict_archive`, `snapshot` | the changesets and the older conflicts of an active-active region; snapshot files |
 //! | `clock`, `codec`, `timing` | the log's clock, encodings, Raft timeouts |
 //! | `types` | openraft's type configuration, members |
-//! | `client`, `disk_space`, `durable`, `histogram`, `runtime`, `trace` | [`Client`], openraft's runtime, utilities |
+//! | `client`, `disk_space`, `durable`, `histogram`, `runtime`, `start_progress`, `trace` | [`Client`], openraft's runtime, utilities |
 //!
 //! # The path of a write
 //!
@@ -73,6 +73,7 @@ pub mod recovery;
 mod replica;
 mod runtime;
 mod snapshot;
+mod start_progress;
 mod timing;
 mod trace;
 pub(crate) mod transport;
@@ -85,7 +86,7 @@ pub use client::{Client, OrderedCallback};
 pub use clock::Clock;
 pub use conflict_archive::{ArchivedConflicts, ConflictArchive};
 pub use discard::{DiscardOrder, RUNBOOK, entry_name};
-pub use disk_space::DiskSpace;
+pub use disk_space::{DiskPressure, DiskSpace, DiskVerdict, SnapshotNeed};
 pub use histogram::Histogram;
 pub use identity::Identity;
 pub use identity::contradiction::Contradicted;
@@ -117,6 +118,7 @@ pub use replica::{
     EventLoop, LiveLimits, Milestone, OnLeader, OnMetadata, OnMilestone, OnUsers, Options, Replica, Stats,
 };
 pub use runtime::seed_thread;
+pub use start_progress::{StartPhase, StartProgress};
 pub use timing::SharedTiming;
 pub use timing::Timing;
 pub use trace::{BatchTrace, TraceParent, Tracer};
@@ -124,7 +126,9 @@ pub use transport::bootstrap::{EmptyNode, confirm_empty, serve_empty};
 pub use transport::messages::CopyStatus;
 pub use transport::messages::HotKeySample;
 pub use transport::messages::LogDoubts;
-pub use transport::messages::{Admin, CursorAction, CursorRequest, CursorResponse, Probe};
+pub use transport::messages::{
+    Admin, CursorAction, CursorRequest, CursorResponse, Probe, SearchRequest, SearchResponse,
+};
 pub use transport::regions::{
     Announcement, NodeReport, RegionRequest, RegionResponse, StandbyReport, TimelineStatus,
 };

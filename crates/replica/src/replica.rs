@@ -14,6 +14,7 @@
 //! | `events` | delivers Pub/Sub messages, keyspace notifications and invalidations |
 //! | `executor` | runs slow work without blocking Raft |
 //! | `log_compaction` | writes and installs snapshots, and purges the log |
+//! | `log_growth`, `disk_use` | the work since the last snapshot; the size of the next one, and freeing space without one |
 //! | `snapshot_schedule` | starts snapshots, on one voter at a time |
 //! | `missing_files` | finds deleted and shortened files, and rewrites the control files |
 //! | `scrub` | verifies the log and the snapshots on disk, and replaces damaged files |
@@ -29,12 +30,14 @@ pub(crate) mod apply;
 pub(crate) mod backup;
 pub(crate) mod comparison;
 mod discard;
+pub(crate) mod disk_use;
 pub(crate) mod event_loop;
 pub(crate) mod events;
 pub(crate) mod executor;
 pub(crate) mod full_digest;
 mod inline_reads;
-pub(crate) mod log_compaction;
+mod log_compaction;
+mod log_growth;
 mod missing_files;
 pub(crate) mod non_hosting;
 pub(crate) mod parallel;
@@ -76,7 +79,8 @@ use crate::raft::forwarder::Forwarder;
 use crate::raft::witness::WitnessMetadata;
 use crate::read::read_index::{OnReadIndex, ReadQueue};
 use crate::snapshot::SnapshotStore;
-use crate::snapshot::load::load_as;
+use crate::snapshot::load::load_reporting;
+use crate::start_progress::{ProgressReporter, Replay, StartPhase};
 use crate::trace::Tracer;
 use crate::transport::Publication;
 use crate::transport::messages::{Probe, ReadIndex};
@@ -90,10 +94,12 @@ use crate::write::maxmemory::{Evictor, Memory, MemoryProbe, RetainedShare, Retai
 use crate::write::outbox::{LocalStep, Outbox, Target, Transaction, bytes_of};
 use crate::write::parked::{ParkedCommands, ParkedPipeline, Rerouted};
 use apply::report_user_changes;
+use disk_use::DiskUse;
 use events::{EventDispatcher, EventSink};
 use executor::{Executor, Inline, on_executor};
 use full_digest::Digests;
-use log_compaction::{LogGrowth, SnapshotInProgress, check_level, must_be_metadata_only, usage_seed};
+use log_compaction::{SnapshotInProgress, check_level, must_be_metadata_only, usage_seed};
+use log_growth::LogGrowth;
 use non_hosting::{Hosting, NonHosting};
 use quorate_keyspace::ReplyFormat;
 use shared_keyspace::SharedKeyspace;
@@ -152,6 +158,8 @@ pub struct LiveLimits {
     pub history_bytes_max: usize,
     /// The limit on bytes of log kept for a standby region.
     pub backlog_bytes_max: u64,
+    /// The limit on the time that a restart takes to replay this shard's log; zero for none.
+    pub replay_time_max: Duration,
 }
 
 /// The limits and callbacks of a replica.
@@ -286,6 +294,9 @@ pub(crate) struct Inner {
     changesets: Changesets,
     conflict_archive: ConflictArchive,
     growth: LogGrowth,
+    disk_use: DiskUse,
+    /// Set until the entries that the log had at the start are applied.
+    replay: Option<Replay>,
     /// The follower that holds back log compaction on this leader, and the bytes kept for it.
     log_kept: Option<(NodeId, u64)>,
     /// The start records that this node has proposed: term, node ID, start count and nonce.
@@ -372,18 +383,27 @@ impl Replica {
         let mut growth = LogGrowth::default();
         if let Some((meta, file)) = &feed.snapshot {
             tracing::info!(bytes = file.bytes, "loading the snapshot");
-            keyspace = load_as(feed.snapshots.reader(file)?, must_be_metadata_only(&consensus.identity))?;
+            let (mut progress, began) =
+                (ProgressReporter::new(consensus.clone(), StartPhase::Snapshot, file.bytes), Instant::now());
+            let report = |bytes| _ = progress.advance(bytes, began.elapsed());
+            keyspace = load_reporting(
+                feed.snapshots.reader(file)?,
+                must_be_metadata_only(&consensus.identity),
+                report,
+            )?;
             check_level(&keyspace, &consensus.identity)?;
             membership = meta.last_membership.clone();
-            growth.last_snapshot_bytes = file.bytes;
-            growth.covered = meta.last_log_id.as_ref().map_or(0, |id| id.index);
+            growth =
+                LogGrowth::after_snapshot(meta.last_log_id.as_ref().map_or(0, |id| id.index), file.bytes);
         }
         consensus.digests.record_snapshot(&keyspace);
         let (saved_version, time_before_start) = (keyspace.version(), keyspace.time_ms());
         let outbox =
             Outbox::new(consensus.identity.node_id(), consensus.identity.start(), options.pending_bytes_max);
         let (answers, answers_rx) = mpsc::unbounded_channel();
-        let inner = Inner {
+        let mut inner = Inner {
+            replay: Replay::after(&consensus, keyspace.index()),
+            disk_use: DiskUse::new(),
             evictor: Evictor::new(usage_seed(&consensus.identity), options.retained.clone()),
             applied_term: keyspace.term(),
             identity: consensus.identity.clone(),
@@ -440,6 +460,7 @@ impl Replica {
             last_snapshot_ms: consensus.clock().now_ms(),
             saved_version,
         };
+        inner.note_snapshot(inner.growth.last_snapshot_bytes);
         let shared = Shared {
             metadata_index: Cell::new(if is_witness && consensus.identity.is_shard_zero() {
                 0
@@ -818,6 +839,12 @@ impl Replica {
         self.shared.inner.borrow_mut().keyspace.exclusive().open_view(past_ms)
     }
 
+    /// See [`Keyspace::relocate_slice`].
+    pub async fn relocate_slice(&self, mover: &mut quorate_keyspace::Mover, work: usize) -> bool {
+        let _lock = self.lock_keyspace().await;
+        self.shared.inner.borrow_mut().keyspace.exclusive().relocate_slice(mover, work)
+    }
+
     /// Keeps a history until the result is dropped.
     pub async fn hold_history(&self) -> impl Sized + use<> {
         let hold = self.with_keyspace(Keyspace::hold_history);
@@ -880,6 +907,12 @@ impl Replica {
         self.shared.inner.borrow().growth.is_replay_slow() && !self.consensus().discards().is_holding()
     }
 
+    /// How long a restart would take to replay the log after the last snapshot.
+    #[must_use]
+    pub fn replay_time(&self) -> Duration {
+        self.shared.inner.borrow().growth.unsaved.time
+    }
+
     /// The latest applied timestamp from before this node started, in Unix milliseconds, or 0 if there is none.
     #[must_use]
     pub fn time_before_start(&self) -> u64 {
@@ -937,10 +970,10 @@ impl Replica {
         self.shared.consensus.publisher.dropped()
     }
 
-    /// Requests a snapshot. Returns false if the disk has no space for one.
+    /// Requests a snapshot. Returns false if the disk has no space for one, or one has just failed.
     #[must_use]
     pub fn snapshot(&self) -> bool {
-        let fits = self.shared.inner.borrow().fits_snapshot(self.shared.consensus.disk_space());
+        let fits = self.shared.inner.borrow().may_try_snapshot(self.shared.consensus.local_disk().verdict());
         if fits && !self.is_non_hosting() {
             self.shared.consensus.trigger_snapshot();
         }

@@ -28,6 +28,7 @@ use tokio::sync::{Semaphore, oneshot};
 
 use crate::advice::REPLACE_NODE_ADVICE;
 use crate::codec::v5;
+use crate::disk_space::{LocalDiskSpace, SnapshotSpace};
 use crate::durable::durable;
 use crate::types::{SnapshotMeta, TypeConfig, WITNESS_LEVEL, term_of};
 
@@ -73,6 +74,7 @@ pub(crate) struct SnapshotStore {
     standby_index: Arc<AtomicU64>,
     partial: transfer::PartialSlot,
     expected: expected::Expected,
+    disk_space: Arc<LocalDiskSpace>,
 }
 
 /// The files that must not be deleted, with their pin counts.
@@ -130,7 +132,13 @@ impl SnapshotStore {
             standby_index: Arc::new(u64::MAX.into()),
             partial: Arc::default(),
             expected: expected::Expected::default(),
+            disk_space: Arc::default(),
         })
+    }
+
+    /// Makes new snapshots leave room for the log on this disk.
+    pub(crate) fn within(self, disk_space: Arc<LocalDiskSpace>) -> Self {
+        Self { disk_space, ..self }
     }
 
     /// The newest snapshot. A damaged one is an error, because the log no longer has the entries that it covers.
@@ -240,9 +248,11 @@ impl SnapshotStore {
         }
     }
 
-    /// Removes all but the newest two snapshots. The older of them may still be in transfer to a follower.
+    /// Removes all but the newest two snapshots. The older of them may still be in transfer to a follower. Otherwise, a disk without room
+    /// keeps only the newest.
     pub(crate) fn remove_old(&self) {
-        self.keep_newest(2);
+        let has_room = !self.disk_space.verdict().drops_older_snapshot;
+        self.keep_newest(if has_room || self.is_sending() { 2 } else { 1 });
     }
 
     /// Removes all but the newest `count` snapshots, except pinned ones and the base of the backlog.
@@ -252,10 +262,15 @@ impl SnapshotStore {
         names.truncate(names.len().saturating_sub(count));
         let base = self.backlog_base();
         names.retain(|name| base.is_none() || Self::last_entry_of(name).map(|(index, _)| index) != base);
+        // A newer file is not known to be durable, so the log may not depend on it.
+        let durable = self.expected_file().map(|(file, _)| file.path);
         let pinned = self.pinned.lock().expect("not poisoned");
-        let old = names.iter().map(|name| self.dir.join(name)).filter(|path| !pinned.contains_key(&**path));
-        let ops = old.map(|path| Op::Remove { path }).collect();
-        self.env.disk.submit(Queue::Snapshot, ops, Box::new(|_| ()));
+        let is_needed = |path: &Path| pinned.contains_key(path) || durable.as_deref() == Some(path);
+        let old = names.iter().map(|name| self.dir.join(name)).filter(|path| !is_needed(path));
+        let ops = Vec::from_iter(old.map(|path| Op::Remove { path }));
+        if !ops.is_empty() {
+            self.env.disk.submit(Queue::Snapshot, ops, Box::new(|_| ()));
+        }
     }
 
     /// Sets the last index that the standby region has, or `None` if there is no such region.
@@ -363,9 +378,10 @@ impl SnapshotStore {
             capacity: Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX)),
             pause: SyncPause::default(),
             failed: Arc::default(),
+            space: SnapshotSpace::new(self.disk_space.clone()),
             finished: false,
         };
-        // A failed snapshot stops the node, so a deleted directory is created again.
+        // The directory may have been deleted.
         if matches!(self.env.disk.len(&self.dir), Ok(None)) {
             let _next_operation_fails = self.env.disk.create_dir(&self.dir);
         }
@@ -441,6 +457,7 @@ pub(crate) struct Writer {
     capacity: Arc<Semaphore>,
     pause: SyncPause,
     failed: Arc<std::sync::Mutex<Option<String>>>,
+    space: SnapshotSpace,
     finished: bool,
 }
 
@@ -506,7 +523,8 @@ impl Writer {
         rx.await.map_err(|_| io::Error::other("the disk was closed"))?
     }
 
-    fn check(&self) -> io::Result<()> {
+    /// Fails if an earlier write has failed.
+    pub(crate) fn check(&self) -> io::Result<()> {
         match self.failed.lock().expect("not poisoned").clone() {
             Some(why) => Err(io::Error::other(why)),
             None => Ok(()),
@@ -515,6 +533,15 @@ impl Writer {
 
     fn submit(&mut self, data: Bytes) {
         let len = data.len();
+        if self.check().is_err() {
+            return;
+        }
+        if !self.space.take(len as u64) {
+            let why =
+                format!("No space left on device for more than {} MB of the snapshot", self.offset >> 20);
+            self.failed.lock().expect("not poisoned").get_or_insert(why);
+            return;
+        }
         let op = Op::Write { path: self.tmp.clone(), offset: self.offset, bufs: vec![data] };
         self.offset += len as u64;
         let mut ops = vec![op];

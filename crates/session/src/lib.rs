@@ -40,6 +40,7 @@ mod stats;
 
 pub use commands::table::session_commands;
 pub use connection::Connection;
+pub use node::defrag::Pages;
 pub use node::{ConfigFile, Node, Process, Rewrite};
 pub use origins::{LARGE_BYTES, OriginRequest, OriginResponse, OriginTransport};
 pub use regions::status::{ActiveRegion, ActiveRegions};

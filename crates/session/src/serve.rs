@@ -159,11 +159,15 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         follower_log_max: config.follower_log_max(),
         limits: {
             let (config, shards) = (config.clone(), Rc::downgrade(&shards));
-            Rc::new(move || LiveLimits {
-                history_keep: config.history_keep(),
-                history_bytes_max: config.history_memory_max()
-                    / shards.upgrade().map_or(1, |shards| shards.opened().len().max(1)),
-                backlog_bytes_max: config.region_backlog_max(),
+            Rc::new(move || {
+                let logs = shards.upgrade().map_or(1, |shards| shards.opened().len().max(1));
+                LiveLimits {
+                    history_keep: config.history_keep(),
+                    history_bytes_max: config.history_memory_max() / logs,
+                    backlog_bytes_max: config.region_backlog_max(),
+                    // One thread replays all logs.
+                    replay_time_max: config.replay_time_max() / logs as u32,
+                }
             })
         },
     };
@@ -221,6 +225,7 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         spawn_local(limit_clients(node.clone()));
         spawn_local(run_cleanup(node.clone()));
         spawn_local(scrubber::run(node.clone()));
+        spawn_local(crate::node::defrag::run(node.clone()));
         spawn_local(comparison::run(node.clone()));
         let ready = spawn_local(become_ready(node.clone(), on_ready));
         // A probe without the password gets NOAUTH and cannot see LOADING. Like Redis, an empty cluster is ready when it first answers.
@@ -528,6 +533,11 @@ async fn run_cron(node: Rc<Node>) {
         node.cluster.set_process_warning("pinned keys", node.shards.warning());
         node.cluster.set_process_warning("join", separate_database_warning(&node));
         node.cluster.set_process_warning("restore", pending_keys_warning(&node));
+        let failure = node.shards.all().iter().find_map(Replica::snapshot_failure);
+        node.cluster.set_process_warning(
+            "snapshot",
+            failure.map(|why| format!("the last snapshot has failed, and the log grows: {why}")),
+        );
         let log_bytes = node.config.snapshot_log_size().saturating_add(node.config.log_keep_size());
         // While writes are refused, the shards have no other reason to write a snapshot.
         let most = if node.cluster.is_out_of_space() { node.config.segment_size() } else { log_bytes };

@@ -240,11 +240,18 @@ impl Disk for SimDisk {
     }
 
     fn space(&self, _dir: &Path, found: Box<dyn FnOnce(Option<Space>) + Send>) {
-        let space = self.with(|disk, _| {
-            let used = disk.files.used();
-            Ok(disk.files.capacity.map(|size| Space { free: size.saturating_sub(used), size }))
-        });
-        found(space.unwrap_or(None));
+        if !self.with(|disk, _| Ok(disk.files.capacity.is_some())).unwrap_or(false) {
+            return found(None);
+        }
+        let this = Self { core: self.core.clone(), node: self.node, generation: self.generation };
+        let measure = move |_| {
+            let space = this.with(|disk, _| {
+                let used = disk.files.used();
+                Ok(disk.files.capacity.map(|size| Space { free: size.saturating_sub(used), size }))
+            });
+            found(space.unwrap_or(None));
+        };
+        self.submit(Queue::Snapshot, Vec::new(), Box::new(measure));
     }
 
     fn read(&self, path: &Path, offset: u64, len: usize) -> io::Result<Bytes> {

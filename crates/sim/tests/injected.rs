@@ -12,6 +12,7 @@ mod clocks;
 mod comparison;
 mod cross_shard;
 mod dirs;
+mod disk_space;
 mod disks;
 mod groups;
 mod health;
@@ -269,6 +270,7 @@ subjects! {
     };
     isolation: isolation::SCENARIOS, |_| Promise::AccurateHealth;
     health: health::SCENARIOS, |_| Promise::AccurateHealth;
+    disk_space: disk_space::SCENARIOS, |_| Promise::Heals;
     blocking: blocking::SCENARIOS, |_| Promise::NoLostAck;
     upgrades: upgrades::SCENARIOS, |_| Promise::Heals;
     subscribers: subscribers::SCENARIOS, |bug| match bug {

@@ -52,10 +52,12 @@ types:
   auto-aof-rewrite-min-size: other
   auto-aof-rewrite-percentage: other
   backup-credentials: other
+  backup-days: other
   backup-encrypt-to: text
   backup-keep: other
   backup-rate: other
   backup-to: text
+  backup-window: other
   balance-after: other
   bgsave_cpulist: text
   bind: other
@@ -213,6 +215,7 @@ types:
   repl-ping-replica-period: other
   repl-timeout: other
   replace-after: other
+  replay-time-max: other
   replica-announce-ip: text
   replica-announce-port: other
   replica-announced: yes-no

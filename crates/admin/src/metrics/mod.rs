@@ -2,11 +2,12 @@
 //!
 //! [`origins`] has the counters of cache origins, [`proxy`] has the metrics of a proxy, `regions` those of an active-active region,
 //! `search` those of search indexes, and `label` encodes label values. The HELP texts also generate `docs/reference/metrics.md`.
-//! `report` selects the statistics for the console.
+//! `queues` collects those of job queues. `report` selects the statistics for the console.
 
 pub(crate) mod label;
 pub mod origins;
 pub mod proxy;
+mod queues;
 mod regions;
 pub(crate) mod report;
 mod search;
@@ -28,7 +29,7 @@ use prometheus_client::registry::Registry;
 use quorate_backup::Progress;
 use quorate_cluster::shards::local::ShardInfo;
 use quorate_env::{clock, wall_ms};
-use quorate_keyspace::QueueStats;
+
 use quorate_replica::Histogram;
 use quorate_session::{Downtime, IndexStatus, Node, NodeTotals, SearchCounters};
 
@@ -36,6 +37,7 @@ use crate::auth::Named;
 use crate::history::{History, Sample};
 use crate::status::{DowntimeStatus, NodeStatus, RegionStatus, ShardStatus};
 use label::{HIDDEN, label};
+use queues::{Jobs, QueueScan, Queues};
 
 /// How often the node thread publishes its statistics. This bounds their staleness.
 const PUBLISH_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,8 +47,8 @@ const LATENCY_BUCKETS: [u64; 14] = [
 ];
 const EXECUTION_BUCKETS: [u64; 7] = [1, 10, 100, 1000, 10_000, 100_000, 1_000_000];
 
-/// Only this many job queues are reported, the largest first.
-const QUEUES_MAX: usize = 100;
+/// The label of the sum of the job queues that are not reported by name. That series has no database.
+const OTHER_QUEUES: &str = "(others)";
 
 /// The statistics that the node thread has published. All are zero until the node serves.
 #[derive(Debug, Clone, Default)]
@@ -61,6 +63,10 @@ struct NodeStats {
     families: BTreeMap<&'static str, (u64, u64)>,
     /// Bytes in use, and `maxmemory`.
     memory_use: (u64, u64),
+    /// The part of those bytes that is compared with `maxmemory`.
+    counted_memory: u64,
+    /// The policy may evict any key.
+    evicts_any_key: bool,
     memory_by_owner: Vec<(&'static str, u64)>,
     speculation_peak: usize,
     /// The slow follower for which log entries are retained, and their size in bytes.
@@ -75,7 +81,7 @@ struct NodeStats {
     /// The latency of writes and of reads.
     latency: (Histogram, Histogram),
     family_times: BTreeMap<&'static str, Histogram>,
-    queues: Vec<QueueStats>,
+    queues: Queues,
     claims: [(&'static str, usize); 3],
     origins: Vec<origins::OriginStats>,
     /// The number of open read views, and their bytes.
@@ -96,10 +102,7 @@ impl NodeStats {
         let (writes, reads) = shard.latencies();
         self.latency.0.add(&writes);
         self.latency.1.add(&reads);
-        let (queues, claims) = shard.with_keyspace(|k| (k.queues(QUEUES_MAX, wall_ms()), k.claim_counts()));
-        self.queues.extend(queues);
-        self.queues.sort_by_key(|queue| std::cmp::Reverse(queue.jobs.iter().sum::<usize>()));
-        self.queues.truncate(QUEUES_MAX);
+        let claims = shard.with_keyspace(|k| k.claim_counts());
         for ((kind, all), (_, more)) in self.claims.iter_mut().zip(claims) {
             // Every shard holds every ONCE session, so they are not summed.
             *all = if *kind == "session" { more.max(*all) } else { *all + more };
@@ -126,7 +129,9 @@ impl SharedStats {
         (backups, origins): (Progress, origins::OriginCounters),
         memory: fn() -> u64,
     ) {
+        let mut queue_scan = QueueScan::default();
         loop {
+            let job_queues = queue_scan.advance(node.replicas()).await;
             let queues = node.replica().memory();
             let mut figures = NodeStats {
                 tally: node.totals_since_reset(),
@@ -138,6 +143,8 @@ impl SharedStats {
                 log: node.replica().consensus().log().stats(),
                 families: node.families(),
                 memory_use: node.memory_use(),
+                counted_memory: node.memory_use().0.saturating_sub(node.uncounted_memory()),
+                evicts_any_key: node.evicts_any_key(),
                 memory_by_owner: node.memory_by_owner(),
                 speculation_peak: node.speculation_peak_bytes(),
                 log_kept: node.replica().log_kept(),
@@ -155,7 +162,7 @@ impl SharedStats {
                 regions: node.active_regions(),
                 indexes: node.search_status(),
                 searches: node.search_counters(),
-                queues: node.replica().with_keyspace(|k| k.queues(QUEUES_MAX, wall_ms())),
+                queues: job_queues,
                 claims: node.replica().with_keyspace(|k| k.claim_counts()),
             };
             node.replicas()[1..].iter().for_each(|shard| figures.add_shard(shard));
@@ -214,15 +221,14 @@ impl SharedStats {
     ) -> String {
         let figures = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let mut queues = BTreeMap::<_, Jobs>::new();
-        for queue in &figures.queues {
+        for queue in &figures.queues.largest {
             let name = queue
                 .whole_key()
                 .filter(|key| may_see(Named::Queue(key)))
                 .map_or_else(|| HIDDEN.to_owned(), label);
-            let jobs = queues.entry((queue.db, name)).or_default();
-            jobs.counts.iter_mut().zip(queue.jobs).for_each(|(sum, count)| *sum += count);
-            jobs.oldest_ms = jobs.oldest_ms.max(queue.oldest_ms);
+            queues.entry((Some(queue.db), name)).or_default().add(queue);
         }
+        queues.extend(figures.queues.others.map(|jobs| ((None, OTHER_QUEUES.to_owned()), jobs)));
         let mut registry = Registry::with_prefix("quorate");
         registry.register_collector(Box::new(NodeMetrics {
             status,
@@ -273,19 +279,12 @@ impl EncodeMetric for BucketedHistogram<'_> {
     }
 }
 
-/// The jobs of the queues that share a label.
-#[derive(Debug, Default)]
-struct Jobs {
-    counts: [usize; 5],
-    oldest_ms: u64,
-}
-
 #[derive(Debug)]
 struct NodeMetrics {
     status: NodeStatus,
     stats: NodeStats,
     /// By database and label.
-    queues: BTreeMap<(usize, String), Jobs>,
+    queues: BTreeMap<(Option<usize>, String), Jobs>,
     indexes: search::IndexFigures,
     refused_callers: Vec<(&'static str, u64)>,
 }
@@ -408,6 +407,21 @@ impl Collector for NodeMetrics {
                 figures.backups.complete_ms.map_or(f64::NAN, |ms| ms as f64 / 1000.0),
             ),
             (
+                "backups_since_seconds",
+                "Unix timestamp from which every moment can be restored from backup-to (NaN like backups_complete_seconds)",
+                figures.backups.window.map_or(f64::NAN, |window| window.since_ms as f64 / 1000.0),
+            ),
+            (
+                "backups_oldest_seconds",
+                "Unix timestamp of the oldest state that can be restored from backup-to (NaN like backups_complete_seconds)",
+                figures.backups.window.map_or(f64::NAN, |window| window.oldest_ms as f64 / 1000.0),
+            ),
+            (
+                "backups_retention_short",
+                "1 if the directory in backup-to has so little space that the log expires before backup-window ends, or soon will",
+                f64::from(figures.backups.is_short_of_space()),
+            ),
+            (
                 "last_snapshot_seconds",
                 "Unix timestamp of this node's last snapshot, or else of its start",
                 figures.snapshot_ms as f64 / 1000.0,
@@ -443,6 +457,16 @@ impl Collector for NodeMetrics {
             ),
             ("log_bytes", "Size of the Raft log on disk", figures.log.bytes_on_disk as f64),
             ("used_memory_bytes", "Memory in use, as used_memory in INFO", figures.memory_use.0 as f64),
+            (
+                "maxmemory_used_bytes",
+                "The part of used_memory_bytes that counts towards maxmemory",
+                figures.counted_memory as f64,
+            ),
+            (
+                "maxmemory_evicts",
+                "1 if maxmemory-policy may evict any key, so that memory at the limit is normal",
+                f64::from(figures.evicts_any_key),
+            ),
             (
                 "maxmemory_bytes",
                 "Memory limit above which keys are evicted or writes are refused; 0 means no limit",
@@ -490,9 +514,11 @@ impl Collector for NodeMetrics {
                 ConstGauge::new(value(shard) as f64).encode(family.encode_family(&labels)?)?;
             }
         }
-        let help = "Jobs in a queue by state, for the 100 largest of the first 1,000 queues";
+        let help = "Jobs in a queue by state, for the 100 largest queues. The others are summed as (others), with an empty db";
         let mut family = encoder.encode_descriptor("jobs", help, None, MetricType::Gauge)?;
-        let labels = |(db, name): &(usize, String)| [("db", db.to_string()), ("queue", name.clone())];
+        let labels = |(db, name): &(Option<usize>, String)| {
+            [("db", db.map(|db| db.to_string()).unwrap_or_default()), ("queue", name.clone())]
+        };
         for (queue, jobs) in queues {
             for (state, count) in ["waiting", "delayed", "taken", "dead", "stuck"].iter().zip(jobs.counts) {
                 let [db, name] = labels(queue);
@@ -674,8 +700,13 @@ mod tests {
         let shared = SharedStats::default();
         shared.0.lock().unwrap().tally.commands = 42;
         shared.0.lock().unwrap().log_kept = Some((3, 1000));
-        let mail = QueueStats { key: b"mail".to_vec(), jobs: [1, 0, 0, 7, 0], oldest_ms: 1500, db: 2 };
-        shared.0.lock().unwrap().queues = vec![mail];
+        let mail = quorate_keyspace::QueueStats {
+            key: b"mail".to_vec(),
+            jobs: [1, 0, 0, 7, 0],
+            oldest_ms: 1500,
+            db: 2,
+        };
+        shared.0.lock().unwrap().queues.largest = vec![mail];
         shared.0.lock().unwrap().claims = [("lock", 4), ("lease", 5), ("session", 6)];
         let page = shared.render(status, vec![("secret", 3), ("slow", 0)], &|_| true);
         for line in [

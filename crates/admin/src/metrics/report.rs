@@ -103,7 +103,7 @@ impl SharedStats {
             samples,
         };
         let (mut queues, mut room) = (Vec::new(), QUEUE_NAMES_BYTES_MAX);
-        for queue in &stats.queues {
+        for queue in &stats.queues.largest {
             let Some(rest) = queue.whole_key().and_then(|key| room.checked_sub(key.len())) else { continue };
             room = rest;
             let (key_hex, jobs) = (hex::encode(&queue.key), queue.jobs.iter().sum());

@@ -118,7 +118,8 @@ fn verify(env: &Env, command: &cli::Restore) -> anyhow::Result<ExitCode> {
     let (RecoverySource::Backups(archive), condition) = open_source(env, command)? else {
         bail!("--verify needs a backup location")
     };
-    let Verified { state, compared, gaps, faults, has_log, is_unconfirmed } = point_in_time::verify(archive)?;
+    let Verified { state, compared, daily, gaps, faults, has_log, is_unconfirmed } =
+        point_in_time::verify(archive)?;
     if is_unconfirmed {
         print_note(
             "the newest log files do not identify their history, as in releases up to 0.2.0. If the cluster's volumes were ever restored, \
@@ -134,6 +135,11 @@ fn verify(env: &Env, command: &cli::Restore) -> anyhow::Result<ExitCode> {
         true => format!("Replaying the log reproduces what {compared} later backups hold."),
         false => "There is no archived log: only the base backups themselves can be restored.".to_owned(),
     });
+    if daily > 0 {
+        lines.push(format!(
+            "{daily} older base backups, whose log has expired, can be restored by themselves."
+        ));
+    }
     lines.extend(gaps.iter().map(ToString::to_string).chain(faults.iter().cloned()));
     writeln!(io::stdout(), "{}", lines.join("\n"))?;
     ensure!(gaps.is_empty() && faults.is_empty(), "{} is incomplete or damaged", command.from);

@@ -23,7 +23,7 @@ impl Shipper<'_, '_> {
     /// Resumes shipping where the files in the location end. Returns false if the node cannot tell yet whether it may, or has left the
     /// chain.
     pub(super) async fn resume(&mut self, source: &mut impl Source) -> anyhow::Result<bool> {
-        let listing = Listing::read(&self.saver.store, Some(&self.cluster))?;
+        let mut listing = Listing::read(&self.saver.store, Some(&self.cluster))?;
         let ends = ChainEnds::compare(&self.saver.store, &listing, source).await?;
         if let Some(position) = ends.find(Relation::Foreign) {
             self.leave_chain(source, position).await?;
@@ -31,6 +31,11 @@ impl Shipper<'_, '_> {
         }
         if ends.find(Relation::Pending).is_some() {
             return Ok(false);
+        }
+
+        if self.saver.is_full() {
+            // The first write would fail before a check could free space.
+            self.saver.apply_retention(&mut listing, self.is_cancelled);
         }
 
         let shards = listing.files.last_key_value().map_or(1, |(name, _)| name.shard + 1);

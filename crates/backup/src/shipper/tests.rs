@@ -71,8 +71,13 @@ fn a_new_chain_reports_no_time_before_its_base_backup() {
     let snapshot = files.find(|path| path.extension().is_some_and(|end| end == "snap")).unwrap();
     let mut node = SlowNode { snapshot: fs::read(snapshot).unwrap(), last_write_ms: Arc::default() };
     let store = Store::open(location.path().to_str().unwrap(), Default::default()).unwrap();
-    let saver =
-        Saver { store, recipients: Default::default(), keep: None, rate: 100, progress: Default::default() };
+    let saver = Saver {
+        store,
+        recipients: Default::default(),
+        policy: crate::expiry::Policy::All,
+        rate: 100,
+        progress: Default::default(),
+    };
     let first = std::cell::Cell::new(None);
     let is_unreported = || {
         first.set(saver.progress.stats().complete_ms);

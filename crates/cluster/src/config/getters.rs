@@ -192,14 +192,32 @@ getters! {
     protected_mode: bool = "protected-mode" |slot| slot.number() != 0;
     /// The maximum number of keys tracked for client-side caching; 0 is unlimited.
     tracking_table_max_keys: usize = "tracking-table-max-keys" size;
+    /// The limit on the time that a restart takes to replay the log; zero for none.
+    replay_time_max: Duration = "replay-time-max" |slot| Duration::from_secs(slot.number().unsigned_abs());
     /// The backup location: a directory or `s3://BUCKET/PREFIX`; empty disables backups.
     backup_to: Arc<str> = "backup-to" |slot| slot.text();
-    /// The number of backups to retain; 0 retains all.
-    backup_keep: usize = "backup-keep" size;
+    /// The number of base backups to retain; 0 retains all, and `None` retains them by age.
+    backup_keep: Option<usize> = "backup-keep" |slot| usize::try_from(slot.number()).ok();
+    /// How far back every moment can be restored.
+    backup_window: Duration = "backup-window" |slot| Duration::from_secs(slot.number().unsigned_abs());
+    /// The number of earlier days for which a base backup is retained.
+    backup_days: usize = "backup-days" size;
     /// The backup rate limit, in megabytes per second.
     backup_rate: u32 = "backup-rate" |slot| u32::try_from(slot.number()).unwrap_or(u32::MAX);
     /// The public keys to encrypt backups to; empty disables encryption.
     backup_encrypt_to: Arc<str> = "backup-encrypt-to" |slot| slot.text();
+    /// Whether the node defragments its memory.
+    activedefrag: bool = "activedefrag" |slot| slot.number() != 0;
+    /// The unused resident bytes from which it does.
+    defrag_ignore_bytes: u64 = "active-defrag-ignore-bytes" |slot| slot.number().unsigned_abs();
+    /// The same in percent.
+    defrag_threshold_lower: u64 = "active-defrag-threshold-lower" |slot| slot.number().unsigned_abs();
+    /// The percentage from which it takes the most time.
+    defrag_threshold_upper: u64 = "active-defrag-threshold-upper" |slot| slot.number().unsigned_abs();
+    /// Its least share of the time, in percent.
+    defrag_cycle_min: u64 = "active-defrag-cycle-min" |slot| slot.number().unsigned_abs();
+    /// Its largest share.
+    defrag_cycle_max: u64 = "active-defrag-cycle-max" |slot| slot.number().unsigned_abs();
     /// The maximum length of the ACL log.
     acllog_max_len: usize = "acllog-max-len" size;
     /// The password given at startup; empty if none. The current password is a property of the default user.

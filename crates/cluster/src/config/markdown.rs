@@ -193,13 +193,14 @@ const SUBJECTS: &[(&str, Members)] = &[
         "Storage",
         Members::Named(
             "dir appendfsync appendonly disk-free-min log-direct-io segment-size snapshot-log-size log-keep-size \
-             follower-log-max scrub-* discard-requests run-cross-shard-jobs",
+             follower-log-max replay-time-max scrub-* discard-requests run-cross-shard-jobs",
         ),
     ),
     (
         "Memory and eviction",
         Members::Named(
-            "maxmemory* history-* lfu-* pending-writes-max queue-memory-limit host-memory request-*",
+            "maxmemory* history-* lfu-* pending-writes-max queue-memory-limit host-memory request-* activedefrag active-defrag-cycle-min \
+             active-defrag-cycle-max active-defrag-ignore-bytes active-defrag-threshold-*",
         ),
     ),
     ("Search", Members::Named("search-*")),

@@ -4,7 +4,7 @@
 //! stays below the requested one.
 
 use quorate_inject::{Bug, is_injected};
-use quorate_memory::{Footprint, Visitor, footprint};
+use quorate_memory::{Footprint, Mover, Visitor, footprint};
 
 use super::filter::{Budget, Filter, Header, LAYERS_MAX, put_numbers, take_numbers};
 use super::murmur::murmur64a;
@@ -294,4 +294,6 @@ footprint!(BloomHeader: layers; options, expansion);
 
 impl Footprint for Layer {
     fn visit<'a>(&'a self, _: &mut Visitor<'a>) {}
+
+    fn relocate(&mut self, _: &mut Mover) {}
 }

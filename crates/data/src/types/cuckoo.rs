@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use quorate_inject::{Bug, is_injected};
-use quorate_memory::{Footprint, Visitor};
+use quorate_memory::{Footprint, Mover, Visitor};
 
 use super::filter::{Budget, Filter, Header, LAYERS_MAX, Position, put_numbers, take_numbers};
 use super::murmur::murmur64a;
@@ -328,4 +328,6 @@ impl Header for CuckooHeader {
 
 impl Footprint for CuckooHeader {
     fn visit<'a>(&'a self, _: &mut Visitor<'a>) {}
+
+    fn relocate(&mut self, _: &mut Mover) {}
 }

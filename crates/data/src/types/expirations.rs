@@ -1,6 +1,6 @@
 //! The index of expiry times for hash fields and for the members of sets and sorted sets.
 
-use quorate_memory::{Footprint, Visitor};
+use quorate_memory::{Footprint, Mover, Visitor, relocate_all};
 
 use crate::small_bytes::SmallBytes;
 use crate::tree::Tree;
@@ -117,11 +117,19 @@ impl Footprint for Expirations {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         self.0.visit(visitor);
     }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        self.0.relocate(mover);
+    }
 }
 
 impl Footprint for Indexes {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         self.by_time.visit(visitor);
         visitor.index(&self.by_name);
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        relocate_all!(mover; &mut self.by_time, &mut self.by_name);
     }
 }

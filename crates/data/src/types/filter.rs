@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use quorate_memory::{Footprint, Visitor};
+use quorate_memory::{Footprint, Mover, Visitor, relocate_all};
 
 use super::pages::{PAGE_BYTES, Pages};
 use crate::collection::{Builder, Collection, Fields};
@@ -218,6 +218,10 @@ impl<H: Header> Footprint for Filter<H> {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         self.header.visit(visitor);
         self.layers.visit(visitor);
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        relocate_all!(mover; &mut self.header, &mut self.layers);
     }
 }
 

@@ -5,7 +5,7 @@
 
 use std::borrow::Cow;
 
-use quorate_memory::{Footprint, Visitor};
+use quorate_memory::{Footprint, Mover, Visitor};
 
 use super::expirations::Expirations;
 use crate::collection::{Builder, Collection, Fields};
@@ -304,6 +304,13 @@ impl Footprint for Hash {
         match &self.0 {
             Repr::Packed(packed) => packed.visit(visitor),
             Repr::Hashed(hashed) => hashed.visit(visitor),
+        }
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        match &mut self.0 {
+            Repr::Packed(packed) => packed.relocate(mover),
+            Repr::Hashed(hashed) => hashed.relocate(mover),
         }
     }
 }

@@ -12,7 +12,7 @@ mod range;
 
 use std::fmt;
 
-use quorate_memory::{Footprint, Visitor};
+use quorate_memory::{Footprint, Mover, Visitor};
 
 use long::Long;
 pub use range::Range;
@@ -369,6 +369,13 @@ impl Footprint for List {
         match &self.0 {
             Repr::Short(packed) => packed.visit(visitor),
             Repr::Long(long) => long.visit(visitor),
+        }
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        match &mut self.0 {
+            Repr::Short(packed) => packed.relocate(mover),
+            Repr::Long(long) => long.relocate(mover),
         }
     }
 }

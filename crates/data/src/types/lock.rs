@@ -1,6 +1,6 @@
 //! The lock type. A lock stores the fencing token of its holder, and no token is issued twice.
 
-use quorate_memory::{Footprint, Visitor};
+use quorate_memory::{Footprint, Mover, Visitor};
 
 use super::string::Str;
 
@@ -37,5 +37,9 @@ impl Lock {
 impl Footprint for Lock {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         self.0.visit(visitor);
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        self.0.relocate(mover);
     }
 }

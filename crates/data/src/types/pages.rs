@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use quorate_memory::{Footprint, Visitor, footprint};
+use quorate_memory::{Footprint, Mover, Visitor, footprint};
 
 /// With its reference counts, a page fills a block of 4 KiB. Snapshots have one field for each page.
 pub(super) const PAGE_BYTES: usize = 4080;
@@ -225,6 +225,10 @@ impl Footprint for Pages {
             Node::Branch(branch) => visitor.root(branch, branch.height as usize),
         }
     }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        self.root.relocate(mover);
+    }
 }
 
 impl Footprint for Subtree {
@@ -232,6 +236,13 @@ impl Footprint for Subtree {
         match &self.node {
             Node::Page(page) => page.visit(visitor),
             Node::Branch(branch) => visitor.child(branch),
+        }
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        match &mut self.node {
+            Node::Page(page) => page.relocate(mover),
+            Node::Branch(branch) => branch.relocate(mover),
         }
     }
 }

@@ -12,7 +12,7 @@ mod ints;
 
 use std::borrow::Cow;
 
-use quorate_memory::{Footprint, Visitor};
+use quorate_memory::{Footprint, Mover, Visitor};
 
 use self::ints::IntSet;
 use super::expirations::Expirations;
@@ -510,6 +510,13 @@ impl Footprint for Set {
         match &self.0 {
             Stored::Small(bytes) => bytes.visit(visitor),
             Stored::Hashed(hashed) => hashed.visit(visitor),
+        }
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        match &mut self.0 {
+            Stored::Small(bytes) => bytes.relocate(mover),
+            Stored::Hashed(hashed) => hashed.relocate(mover),
         }
     }
 }

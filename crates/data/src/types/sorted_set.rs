@@ -18,7 +18,7 @@ use std::borrow::Cow;
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use quorate_memory::{Footprint, Visitor, footprint};
+use quorate_memory::{Footprint, Mover, Visitor, footprint};
 
 use self::build::SortedSetBuilder;
 use self::large::Large;
@@ -303,6 +303,13 @@ impl Footprint for SortedSet {
         match &self.0 {
             Repr::Small(small) => small.visit(visitor),
             Repr::Large(large) => large.visit(visitor),
+        }
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        match &mut self.0 {
+            Repr::Small(small) => small.relocate(mover),
+            Repr::Large(large) => large.relocate(mover),
         }
     }
 }

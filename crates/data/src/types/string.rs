@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use quorate_memory::{Footprint, Visitor, prefetch};
+use quorate_memory::{Footprint, Mover, Visitor, prefetch};
 
 use crate::number::{I64_TEXT_BYTES_MAX, parse_i64};
 
@@ -340,6 +340,14 @@ impl Footprint for Str {
             Repr::Int(_) | Repr::Inline(_) => {}
             Repr::Shared(bytes) | Repr::Raw(bytes) => bytes.visit(visitor),
             Repr::Heap(bytes) => visitor.buffer(bytes),
+        }
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        match &mut self.0 {
+            Repr::Int(_) | Repr::Inline(_) => {}
+            Repr::Shared(bytes) | Repr::Raw(bytes) => bytes.relocate(mover),
+            Repr::Heap(bytes) => bytes.relocate(mover),
         }
     }
 }

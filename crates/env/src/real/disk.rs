@@ -461,7 +461,10 @@ fn preallocate(file: &OwnedFd, len: u64) -> Result<(), Errno> {
 /// Returns `None` for file systems that report zero blocks.
 fn space_of(dir: &Path) -> Option<Space> {
     let stat = rustix::fs::statvfs(dir).ok().filter(|stat| stat.f_blocks > 0)?;
-    Some(Space { free: stat.f_bavail * stat.f_frsize, size: stat.f_blocks * stat.f_frsize })
+    Some(Space {
+        free: stat.f_bavail * stat.f_frsize + super::gradual_delete::pending_bytes(),
+        size: stat.f_blocks * stat.f_frsize,
+    })
 }
 
 fn sync_dir(path: &Path) -> io::Result<()> {

@@ -2,6 +2,7 @@
 
 use std::os::fd::OwnedFd;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{LazyLock, mpsc};
 use std::thread;
 
@@ -19,8 +20,41 @@ const FILES_MAX: usize = 32;
 /// With less free space than this, a file is freed at once.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
+/// The size of the files that are not freed yet.
+static PENDING_BYTES: AtomicU64 = AtomicU64::new(0);
+
+/// The space that is about to become free. It does so at once when the disk needs it.
+pub(super) fn pending_bytes() -> u64 {
+    PENDING_BYTES.load(Ordering::Relaxed)
+}
+
+/// An unlinked file, and its part of [`PENDING_BYTES`].
+struct Unlinked {
+    file: OwnedFd,
+    bytes: u64,
+}
+
+impl Unlinked {
+    fn new(file: OwnedFd, bytes: u64) -> Self {
+        PENDING_BYTES.fetch_add(bytes, Ordering::Relaxed);
+        Self { file, bytes }
+    }
+
+    fn shrink_to(&mut self, bytes: u64) {
+        let freed = self.bytes.saturating_sub(bytes);
+        self.bytes -= freed;
+        PENDING_BYTES.fetch_sub(freed, Ordering::Relaxed);
+    }
+}
+
+impl Drop for Unlinked {
+    fn drop(&mut self) {
+        self.shrink_to(0);
+    }
+}
+
 #[allow(clippy::disallowed_methods, reason = "a thread of the real disk")]
-static QUEUE: LazyLock<mpsc::SyncSender<OwnedFd>> = LazyLock::new(|| {
+static QUEUE: LazyLock<mpsc::SyncSender<Unlinked>> = LazyLock::new(|| {
     let (queue, files) = mpsc::sync_channel(FILES_MAX);
     let _or_at_once = thread::Builder::new()
         .name("disk-free".to_owned())
@@ -32,8 +66,10 @@ static QUEUE: LazyLock<mpsc::SyncSender<OwnedFd>> = LazyLock::new(|| {
 pub(super) fn remove(path: &Path) -> rustix::io::Result<()> {
     let file = rustix::fs::open(path, OFlags::RDWR | OFlags::CLOEXEC | OFlags::NOFOLLOW, Mode::empty());
     rustix::fs::unlink(path)?;
-    if let Some(file) = file.ok().filter(|file| next_length(file) >= Some(QUEUED_BYTES_MIN)) {
-        let _or_at_once = QUEUE.try_send(file);
+    if let Ok(file) = file
+        && let Some(bytes) = next_length(&file).filter(|bytes| *bytes >= QUEUED_BYTES_MIN)
+    {
+        let _or_at_once = QUEUE.try_send(Unlinked::new(file, bytes));
     }
     Ok(())
 }
@@ -46,10 +82,11 @@ fn next_length(file: &OwnedFd) -> Option<u64> {
 }
 
 #[allow(clippy::disallowed_methods, reason = "runs on a dedicated thread")]
-fn truncate_gradually(file: OwnedFd) {
-    while let (began, Some(length)) = (Instant::now(), next_length(&file))
-        && ftruncate(&file, length).is_ok()
+fn truncate_gradually(mut unlinked: Unlinked) {
+    while let (began, Some(length)) = (Instant::now(), next_length(&unlinked.file))
+        && ftruncate(&unlinked.file, length).is_ok()
     {
+        unlinked.shrink_to(length);
         thread::sleep(2 * began.elapsed());
     }
 }
@@ -67,7 +104,7 @@ mod tests {
         file.set_len(3 * STEP_BYTES).unwrap();
         std::fs::hard_link(&name, &other).unwrap();
         remove(&name).unwrap();
-        truncate_gradually(file.into());
+        truncate_gradually(Unlinked::new(file.into(), 0));
         assert!(!name.exists() && other.metadata().unwrap().len() == 3 * STEP_BYTES);
     }
 }

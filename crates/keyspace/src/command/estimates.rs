@@ -145,8 +145,10 @@ fn string_edit(inputs: &Inputs<'_>, len: u64) -> Charge {
     }
     let old_len = inputs.size(inputs.args[1]).bytes;
     let stored = len.saturating_sub(old_len);
-    // An occasional edit copies the string. The limit is half of the free memory, so this refuses only a copy that would not fit.
-    Charge { steps: stored / BYTES_PER_STEP, stored, temporary: old_len / 2 }
+    // An occasional edit copies the string, and each pays a share of that. The limit is half of the free memory, so this refuses only a
+    // copy that would not fit.
+    let copy_steps = (old_len / (8 * BYTES_PER_STEP)).min(256);
+    Charge { steps: stored / BYTES_PER_STEP + copy_steps, stored, temporary: old_len / 2 }
 }
 
 fn unsigned(text: &[u8]) -> u64 {
@@ -218,7 +220,7 @@ fn all_values(inputs: &Inputs<'_>) -> Size {
 
 /// The work of compressing or digesting a key with a value of this size.
 pub(crate) fn encoding_steps(size: Size) -> u64 {
-    (size.elements + 1) * SORT_STEPS + size.bytes / 2
+    (size.elements + 1) * 2 * SORT_STEPS + size.bytes / 2
 }
 
 /// DUMP and the DEBUG commands that encode a whole value. Their buffer doubles as it grows, and the reply copies it.
@@ -307,7 +309,7 @@ pub(crate) fn may_search_compact(command: &Command) -> bool {
 /// such an encoding for any number of members, so one command could otherwise take quadratic time.
 #[inline(never)]
 pub(crate) fn compact_search_steps(inputs: &Inputs<'_>) -> u64 {
-    /// One step compares this many members.
+    /// One step compares two members. A command may look up each member twice.
     const MEMBERS_PER_STEP: u64 = 2;
     /// Less work is not worth a lookup of the key.
     const STEPS_MIN: u64 = 600;
@@ -338,7 +340,7 @@ pub(crate) fn compact_search_steps(inputs: &Inputs<'_>) -> u64 {
     // A write also searches the members that it has added, on average half of them. Most members take two words.
     let adds_many = members_max > ADDED_MEMBERS_FREE && inputs.command.flags.contains(Flags::DENYOOM);
     let added = if adds_many { (lookups / 2).min(members_max as u64) } else { 0 };
-    (lookups * members + added * added / 2) / MEMBERS_PER_STEP
+    (2 * lookups * members + added * added / 2) / MEMBERS_PER_STEP
 }
 
 /// The work of parsing and adding these numbers with extended precision. Only a long number or a large exponent needs big integers.

@@ -8,7 +8,7 @@ use super::jobs::CHANGES_MAX;
 use crate::state::keyspace::Keyspace;
 use crate::state::timers::{AT_ONCE, DbKey};
 
-/// The most queues examined for statistics, because the work delays clients.
+/// The most queues examined for statistics at once, because the work delays clients.
 const EXAMINED_MAX: usize = 1000;
 
 /// The statistics of a queue.
@@ -66,20 +66,18 @@ impl Keyspace {
         }
     }
 
-    /// The `most` largest queues among the first 1,000, with their statistics at `now_ms`.
-    #[must_use]
-    pub fn queues(&self, most: usize, now_ms: u64) -> Vec<QueueStats> {
+    /// The statistics at `now_ms` of the next queues after `cursor`, which it advances. The cursor is `None` at the start and at the end.
+    pub fn next_queues(&self, cursor: &mut Option<(usize, Box<[u8]>)>, now_ms: u64) -> Vec<QueueStats> {
         let now = QueueTime { ms: now_ms.max(self.time_ms()), grace_ms: 0 };
-        let figures = |(db, key): &(usize, Box<[u8]>)| {
+        let figures = |(db, key): &DbKey| {
             let queue = self.queue(*db, key)?;
             let oldest_ms = queue.oldest_due(now).map_or(0, |due| now.ms - due);
             let key = key[..key.len().min(QueueStats::KEY_BYTES_MAX + 1)].to_vec();
             Some(QueueStats { db: *db, key, jobs: queue.counts(now), oldest_ms })
         };
-        let mut queues: Vec<_> = self.timers.keys().take(EXAMINED_MAX).filter_map(figures).collect();
-        queues.sort_by_key(|queue| std::cmp::Reverse(queue.jobs.iter().sum::<usize>()));
-        queues.truncate(most);
-        queues
+        let places = Vec::from_iter(self.timers.keys_after(cursor.take()).take(EXAMINED_MAX));
+        *cursor = places.get(EXAMINED_MAX - 1).copied().cloned();
+        places.into_iter().filter_map(figures).collect()
     }
 
     /// The numbers of locks, cache leases and ONCE sessions, each with its label.

@@ -7,6 +7,7 @@
 //! - the SHA-1s of which the reply of JSON.GET, or the integers in the reply of that command, must have one,
 //! - the JSON types with which the path's first match passes in any case. `none` stands for no match.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use quorate_data::number::parse_i64;
@@ -123,21 +124,40 @@ fn with_all_matches(path: &[u8]) -> Vec<u8> {
 
 /// The check that a path has its `old` values, or the `new` ones.
 pub(crate) fn check(path: Vec<u8>, old: Option<&Value>, new: Option<&Value>) -> [Vec<u8>; 3] {
-    let sha = |value| Sha::of(&text_at(value, &path)).to_string().into_bytes();
+    counted_check(path, old, new, &Cell::new(0))
+}
+
+/// The same. Adds the length of the texts to `hashed_bytes`.
+fn counted_check(
+    path: Vec<u8>,
+    old: Option<&Value>,
+    new: Option<&Value>,
+    hashed_bytes: &Cell<usize>,
+) -> [Vec<u8>; 3] {
+    let sha = |value| {
+        let text = text_at(value, &path);
+        hashed_bytes.update(|bytes| bytes + text.len());
+        Sha::of(&text).to_string().into_bytes()
+    };
     let shas = [sha(old), new.map(|new| sha(Some(new))).unwrap_or_default()].concat();
     [path, shas, Vec::new()]
 }
 
 /// A merge patch overwrites its leaves, and their parents unless those are objects.
-fn merge_checks(changes: &[PathChange], old: Option<&Value>, new: Option<&Value>) -> Vec<Vec<u8>> {
+fn merge_checks(
+    changes: &[PathChange],
+    old: Option<&Value>,
+    new: Option<&Value>,
+    hashed_bytes: &Cell<usize>,
+) -> Vec<Vec<u8>> {
     let (mut checks, mut parents) = (Vec::new(), BTreeSet::new());
     for PathChange { names, change } in changes {
         if matches!(change, Change::Object) {
-            let [path, sha, _] = check(path_text(&slices(names)), old, None);
+            let [path, sha, _] = counted_check(path_text(&slices(names)), old, None, hashed_bytes);
             checks.extend([path, sha, b"object".into()]);
             parents.insert(&names[..]);
         } else {
-            checks.extend(check(path_text(&slices(names)), old, new));
+            checks.extend(counted_check(path_text(&slices(names)), old, new, hashed_bytes));
         }
         if let Some((_, parent)) = names.split_last().filter(|(_, parent)| parents.insert(parent)) {
             checks.extend([path_text(&slices(parent)), Vec::new(), b"object".into()]);
@@ -177,17 +197,25 @@ impl JsonLine<'_> {
         if all.len() > CHECKS_MAX { vec![b"$".to_vec()] } else { all }
     }
 
-    /// The words of its checks.
-    pub(crate) fn checks(self, old: Option<&Value>, new: Option<&Value>) -> Vec<Vec<u8>> {
+    /// The words of its checks. Adds the length of the texts that they cover to `hashed_bytes`.
+    pub(crate) fn checks(
+        self,
+        old: Option<&Value>,
+        new: Option<&Value>,
+        hashed_bytes: &Cell<usize>,
+    ) -> Vec<Vec<u8>> {
         if self.write == JsonWrite::Merge
             && !self.may_use_positions()
             && let Some(changes) = self.changes(old).filter(|changes| changes.len() <= CHECKS_MAX)
         {
-            return merge_checks(&changes, old, new);
+            return merge_checks(&changes, old, new, hashed_bytes);
         }
         // The client may have repeated the write at the target.
         let repeated =
             new.filter(|_| matches!(self.write, JsonWrite::Set | JsonWrite::SetMany | JsonWrite::Merge));
-        self.overwritten(old).into_iter().flat_map(|path| check(path, old, repeated)).collect()
+        self.overwritten(old)
+            .into_iter()
+            .flat_map(|path| counted_check(path, old, repeated, hashed_bytes))
+            .collect()
     }
 }

@@ -14,9 +14,13 @@ use crate::state::regions::history::{EFFECT_BYTES, HISTORY_BYTES};
 use crate::state::regions::recorder::{EFFECT_COPIES, EffectMemory};
 
 /// One step derives and copies effects that take this much memory.
-const BYTES_PER_STEP: u64 = 8;
+const BYTES_PER_STEP: u64 = 6;
 /// The work of comparing the old and the new form of a stream or a queue, apart from their differences.
 const COMPARISON_STEPS: u64 = 1000;
+/// The work of looking up one argument in the old and the new form of a stream or a queue.
+const COMPARED_ARGUMENT_STEPS: u64 = 256;
+/// The work of copying the nodes with one member that the old value still shares.
+const ARGUMENT_STEPS: u64 = 32;
 
 /// What recording the effects of a command has changed.
 #[derive(Default)]
@@ -26,6 +30,8 @@ pub(super) struct Recorded {
     pub(super) compared: u64,
     /// The memory of the earlier effects that it has superseded.
     pub(super) freed: u64,
+    /// The capacity that the histories have gained.
+    pub(super) grown_bytes: u64,
 }
 
 impl Recorded {
@@ -50,10 +56,15 @@ fn measure(value: &Value) -> (u64, u64) {
 }
 
 impl WriteCtx<'_> {
-    pub(super) fn charge_effects(&mut self, recorded: Recorded) {
-        self.keyspace.charge_effects(recorded.added.total(), recorded.freed);
+    /// Each of the `hashed_bytes` of JSON text takes one step.
+    pub(super) fn charge_effects(&mut self, recorded: Recorded, hashed_bytes: usize) {
+        let bytes = recorded.added.total() + recorded.grown_bytes;
+        self.keyspace.charge_effects(bytes, recorded.freed);
+        let args = self.args.len() as u64;
+        let comparing =
+            recorded.compared * COMPARISON_STEPS + recorded.compared.min(1) * args * COMPARED_ARGUMENT_STEPS;
         self.add_recording_steps(
-            recorded.added.total() / BYTES_PER_STEP + recorded.compared * COMPARISON_STEPS,
+            bytes / BYTES_PER_STEP + args * ARGUMENT_STEPS + comparing + hashed_bytes as u64,
         );
     }
 

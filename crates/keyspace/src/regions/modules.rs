@@ -100,7 +100,9 @@ impl KeyEffects<'_> {
             {
                 let is_container = before.root().is_array()
                     || before.root().is_object() && !matches!(change, Change::Object);
-                args.push(if is_container { sha_of_match(&before.to_text()) } else { Vec::new() });
+                let text = is_container.then(|| before.to_text());
+                self.hashed_bytes.update(|bytes| bytes + text.as_ref().map_or(0, |text| text.len()));
+                args.push(text.map(|text| sha_of_match(&text)).unwrap_or_default());
             }
             match (&mut current, change) {
                 (_, Change::Set(root)) if may_overlap && names.is_empty() => {
@@ -118,10 +120,10 @@ impl KeyEffects<'_> {
 
     /// With one writer, all regions have the same positions.
     fn json_command(&mut self, line: JsonLine<'_>, old: Option<&Value>, new: &Value) -> bool {
+        let mut checks = line.checks(old, Some(new), self.hashed_bytes);
         if line.write != JsonWrite::SetMany {
-            return self.command(line.args, &line.checks(old, Some(new)));
+            return self.command(line.args, &checks);
         }
-        let mut checks = line.checks(old, Some(new));
         line.args[1..].chunks(3).all(|triple| {
             self.command(&[b"JSON.SET", triple[0], triple[1], triple[2]], &std::mem::take(&mut checks))
         })

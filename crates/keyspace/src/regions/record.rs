@@ -65,7 +65,7 @@ impl WriteCtx<'_> {
             }
         }
         let recorded = self.keyspace.record_effects(&mut cause);
-        self.charge_effects(recorded);
+        self.charge_effects(recorded, cause.hashed_bytes.get());
         result
     }
 }
@@ -201,7 +201,7 @@ impl Keyspace {
         (regions.recorder.element, regions.recorder.installed, regions.closed_bytes) = Default::default();
         regions.recorder.transaction = (0, false);
         regions.recorder.reads = None;
-        regions.count_bases(&self.databases, entry_bytes);
+        regions.bases.allow_work(entry_bytes);
         if regions.core.open.len()
             >= if regions.follows_merge_rules { OPEN_BYTES_MAX } else { OPEN_BYTES_MAX_BELOW_8 }
         {
@@ -300,7 +300,9 @@ impl Keyspace {
                 key.value.take().zip(key.expiry_ms).map(|(value, expiry_ms)| Stored { value, expiry_ms });
             let origin = regions.origin.clone();
             let effects = effects.into_iter().map(|bytes| Effect { origin: origin.clone(), time_ms, bytes });
-            recorded.freed += regions.add_own(key.id(), rules, || old, effects, compacts).total();
+            let added = regions.add_own(key.id(), rules, || old, effects, compacts);
+            recorded.freed += added.freed.total();
+            recorded.grown_bytes += added.grown_bytes;
         }
         // The lists of a FLUSHALL would keep their memory.
         staged.shrink_to(1024);

@@ -1,6 +1,7 @@
 //! Derives the effects of a command on one key, from its arguments and from the old and the new value.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use quorate_data::encodings::EncodingRules;
@@ -130,6 +131,8 @@ pub(super) struct Cause<'a> {
     pub(super) args: &'a [&'a [u8]],
     pub(super) random: Random,
     json: JsonLines<'a>,
+    /// The length of the JSON texts whose digests its effects carry.
+    pub(super) hashed_bytes: Cell<usize>,
 }
 
 /// The effects on one key.
@@ -147,6 +150,8 @@ pub(super) struct KeyEffects<'a> {
     is_replayed: bool,
     /// The operation that writes a member, if that is not the usual one.
     member_op: Option<Op>,
+    /// See [`Cause::hashed_bytes`].
+    pub(super) hashed_bytes: &'a Cell<usize>,
 }
 
 impl<'a> Cause<'a> {
@@ -173,6 +178,7 @@ impl<'a> Cause<'a> {
             args,
             random,
             json: JsonLines::default(),
+            hashed_bytes: Cell::new(0),
         }
     }
 
@@ -273,6 +279,7 @@ impl<'a> Cause<'a> {
             follows_merge_rules,
             is_replayed,
             member_op,
+            hashed_bytes: &self.hashed_bytes,
         };
         let (old, new, args) = (
             key.value.as_ref().filter(|_| old_expiry_ms.is_some()),

@@ -321,6 +321,12 @@ impl Keyspace {
         self.budget.entry.steps + self.budget.request.steps
     }
 
+    /// An upper bound of the bytes that the last entry has added to the keys beyond its arguments.
+    #[must_use]
+    pub fn entry_built_bytes(&self) -> u64 {
+        self.budget.entry.built.saturating_add(self.budget.request.built)
+    }
+
     /// Starts the budget of an entry.
     pub(crate) fn begin_budget(&mut self, stamp: MemoryStamp, payload_bytes: usize) {
         let limits = self.limits(stamp, payload_bytes as u64);

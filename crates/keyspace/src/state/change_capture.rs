@@ -355,7 +355,7 @@ impl Keyspace {
     pub(crate) fn charge_pending_changes(&mut self) -> u64 {
         let bytes = std::mem::take(&mut self.events.cdc.uncharged_bytes);
         self.charge_retained(bytes);
-        self.capture_count() as u64 * MATCH_STEPS + bytes / 8
+        self.capture_count() as u64 * MATCH_STEPS + bytes / 2
     }
 
     /// Records the changes since the last call.

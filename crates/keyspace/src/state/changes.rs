@@ -217,7 +217,7 @@ impl Keyspace {
         changed_keys.changed(hash, record);
         *locks = *locks + usize::from(is_lock) - usize::from(matches!(old, Value::Lock(_)));
         self.signal_if_gone(db, key, &old);
-        self.free_lazily(old);
+        self.free_removed(old);
     }
 
     /// Like [`Self::set`] for a string, but reuses the allocation of the old value if possible.
@@ -287,7 +287,7 @@ impl Keyspace {
     /// Removes a key. Returns false if it does not exist.
     pub(crate) fn remove(&mut self, db: usize, hash: u64, key: &[u8]) -> bool {
         let Some((value, _)) = self.take(db, hash, key) else { return false };
-        self.free_lazily(value);
+        self.free_removed(value);
         true
     }
 

@@ -36,6 +36,12 @@ impl Key {
         }
     }
 
+    pub(crate) fn relocate(&mut self, mover: &mut quorate_memory::Mover) {
+        if let Repr::Heap(bytes) = &mut self.0 {
+            mover.boxed_slice(bytes);
+        }
+    }
+
     /// Prefetches the bytes of a long key.
     #[inline]
     pub(crate) fn prefetch(&self) {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
-use quorate_memory::{Count, Reclaimer, unshared_size};
+use quorate_memory::{Count, Mover, Reclaimer, unshared_size};
 
 use super::keyspace::Keyspace;
 use super::regions::MergeState;
@@ -232,6 +232,9 @@ impl Keyspace {
     /// Frees about `items_max` deleted keys and elements. Returns true if more are left.
     pub fn free_garbage(&mut self, items_max: usize) -> bool {
         self.observers.flushed.count(items_max.saturating_mul(16), usize::MAX);
+        if let Some(regions) = &mut self.observers.regions {
+            regions.count_bases(&self.databases);
+        }
         self.drop_expired_history(items_max);
         self.close_dropped_views();
         self.enforce_history_limit();
@@ -242,6 +245,13 @@ impl Keyspace {
         self.has_garbage()
     }
 
+    /// Defragments about `work` elements, and returns whether the pass continues. Nothing that a command can observe changes.
+    pub fn relocate_slice(&mut self, mover: &mut Mover, work: usize) -> bool {
+        mover.slice(work, |mover| {
+            mover.each(&mut self.databases, |database, mover| database.table.relocate(mover))
+        })
+    }
+
     /// Whether anything waits for [`Keyspace::free_garbage`].
     #[must_use]
     pub fn has_garbage(&self) -> bool {
@@ -249,6 +259,7 @@ impl Keyspace {
             || self.observers.garbage.queue.freed > 0
             || self.observers.views.has_garbage()
             || self.observers.flushed.is_counting()
+            || self.regions().is_some_and(|regions| regions.bases.has_work())
             || self.has_expired_history()
             || self.observers.excess_bytes() > 0
     }

@@ -20,6 +20,7 @@
 //! | `txn_locks`, `locked_keys` | locks and commit records of cross-shard transactions; the effect of a lock on expiry and blocked clients |
 //! | `access_set` | the keys that a cross-shard transaction looks up, and its writes for each shard |
 //! | `budget`, `request_limits`, `memory_stamp` | the work and the memory that a request has used; its limits; the free memory of the leader |
+//! | `removal_charges` | the work of removing data |
 //! | `rollback` | the undo log of one element of an entry |
 //! | `string_undo` | its records for edits of long strings |
 //! | `blocked_clients`, `subscribers` | clients blocked on keys; pub/sub subscriber counts |
@@ -78,6 +79,7 @@ mod paged_queue;
 pub(crate) mod psync_journal;
 pub(crate) mod read_views;
 pub(crate) mod regions;
+pub(crate) mod removal_charges;
 pub mod renames;
 pub(crate) mod reports;
 pub(crate) mod request_limits;

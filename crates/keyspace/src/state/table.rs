@@ -9,7 +9,7 @@ mod records;
 mod stamp;
 
 use quorate_data::value::Value;
-use quorate_memory::prefetch;
+use quorate_memory::{Mover, prefetch};
 
 use self::records::Records;
 use crate::state::key::Key;
@@ -137,6 +137,16 @@ impl Default for Table {
 }
 
 impl Table {
+    /// Offers its records, keys and values for defragmentation.
+    pub(crate) fn relocate(&mut self, mover: &mut Mover) {
+        mover.each(&mut self.chunks, |chunk, mover| {
+            mover.each(chunk, |segment, mover| {
+                mover.vector(&mut segment.entries);
+                segment.records.relocate(mover);
+            });
+        });
+    }
+
     /// An empty table. It allocates its first records with the first insertion.
     #[must_use]
     pub(crate) fn new() -> Self {

@@ -2,7 +2,7 @@
 //! do. Timers are derived from the values and are not replicated state.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Range;
+use std::ops::{Bound, Range};
 
 use super::job_counts::{Counts, JobCounts};
 
@@ -165,6 +165,12 @@ impl Timers {
     /// The keys of all queues. Some may have been deleted since.
     pub(crate) fn keys(&self) -> impl Iterator<Item = &DbKey> {
         self.times.keys()
+    }
+
+    /// The same, after `last`.
+    pub(crate) fn keys_after(&self, last: Option<DbKey>) -> impl Iterator<Item = &DbKey> {
+        let start = last.map_or(Bound::Unbounded, Bound::Excluded);
+        self.times.range((start, Bound::Unbounded)).map(|(place, _)| place)
     }
 
     /// The earliest timer.

@@ -52,11 +52,6 @@ pub(crate) fn allocations_of(run: impl FnOnce()) -> usize {
     CALLS.load(Relaxed) - before
 }
 
-/// The most bytes that were in use since the start of the running [`peak_of`].
-pub(crate) fn peak() -> usize {
-    PEAK.load(Relaxed)
-}
-
 /// The most bytes that were in use during a call.
 pub(crate) fn peak_of(run: impl FnOnce()) -> usize {
     PEAK.store(used(), Relaxed);

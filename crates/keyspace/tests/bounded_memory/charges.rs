@@ -2,7 +2,7 @@
 
 use quorate_inject::Bug;
 
-use crate::allocator::{exclusive, peak, peak_of, used};
+use crate::allocator::{exclusive, peak_of, used};
 use crate::cases::{SCALES, Scale, State, abbreviated, commands};
 use crate::with_bug;
 
@@ -21,10 +21,8 @@ fn undercharged(scale: Scale, random_lines: usize) -> Vec<String> {
         for line in state.lines_of(command, random_lines) {
             let payload = state.payload(std::slice::from_ref(&line));
             let before = used() as u64;
-            let (mut has_changed, mut of_command) = (false, 0);
-            let of_entry = peak_of(|| has_changed = state.apply_with(&payload, &mut || of_command = peak()));
-            // After each entry, a region spends a bounded amount of work on measuring the values of earlier commands.
-            let peak = if state.keyspace.regions().is_some() { of_command } else { of_entry } as u64 - before;
+            let mut has_changed = false;
+            let peak = peak_of(|| has_changed = state.apply(&payload)) as u64 - before;
             let kept = (used() as u64).saturating_sub(before);
 
             let charge = state.keyspace.last_charge();

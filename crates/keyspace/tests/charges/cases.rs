@@ -227,16 +227,12 @@ pub(crate) fn commands() -> impl Iterator<Item = &'static Command> {
     all.filter(|command| !matches!(command.handler, Handler::Session | Handler::Container))
 }
 
-/// The replies of an entry, and what is called between its commands and after the last one.
-struct Replies<'a>(&'a mut Vec<u8>, &'a mut dyn FnMut());
+/// The replies of an entry.
+struct Replies<'a>(&'a mut Vec<u8>);
 
 impl Host for Replies<'_> {
     fn reply(&mut self, _: usize, run: &mut dyn FnMut(&mut Reply<'_>)) {
         run(&mut Reply::new(self.0, Protocol::Resp2));
-    }
-
-    fn before(&mut self, _: usize, _: &Keyspace) {
-        (self.1)();
     }
 }
 
@@ -417,13 +413,8 @@ impl State {
 
     /// Applies an entry, and returns whether it has changed anything.
     pub(crate) fn apply(&mut self, payload: &[u8]) -> bool {
-        self.apply_with(payload, &mut || {})
-    }
-
-    /// The same, with a call between the commands and after the last one.
-    pub(crate) fn apply_with(&mut self, payload: &[u8], between: &mut dyn FnMut()) -> bool {
         self.replies.clear();
-        let host = &mut Replies(&mut self.replies, between);
+        let host = &mut Replies(&mut self.replies);
         let applied = self.keyspace.apply(self.keyspace.index() + 1, 1, payload, host);
         assert_eq!(applied.outcome, Outcome::Applied);
         applied.changed

@@ -217,6 +217,8 @@ impl Group {
         for _ in 0..ms / step_ms {
             self.now_ms += step_ms;
             (0..self.regions.len()).for_each(|r| self.exchange(r));
+            // A replica does this between entries.
+            self.regions.iter_mut().for_each(|region| _ = region.leader.keyspace.free_garbage(usize::MAX));
         }
     }
 

@@ -235,6 +235,10 @@ pub trait ArchiveStore {
     fn open(&self, name: &Name) -> io::Result<PathBuf>;
     /// The name of the location, for messages.
     fn location(&self) -> String;
+    /// The base backup before which retention has removed the log, if older ones are retained.
+    fn log_start(&self) -> Option<Name> {
+        None
+    }
 }
 
 /// The base backups of one cluster and their archived log.
@@ -243,6 +247,8 @@ pub struct Archive {
     files: Box<dyn ArchiveStore>,
     /// Sorted by last index.
     backups: Vec<Name>,
+    /// The older base backups, whose log has expired.
+    daily: Vec<Name>,
     /// Log files and marks, sorted by shard and then by last index.
     logs: Vec<Name>,
     /// The caller selected one base backup.
@@ -263,6 +269,10 @@ impl Archive {
             logs.retain(|name| name.cluster == one.cluster);
             backups = vec![one];
         }
+        let has_expired = |start: Name| backups.partition_point(|name| *name < start);
+        let expired = files.log_start().map(has_expired).filter(|count| *count < backups.len());
+        let daily = Vec::from_iter(backups.drain(..expired.unwrap_or(0)));
+
         let refused = |why: &str| {
             Err(io::Error::new(io::ErrorKind::InvalidInput, format!("{} {why}", files.location())))
         };
@@ -271,7 +281,7 @@ impl Archive {
             Some(first) if backups.iter().chain(&logs).any(|name| name.cluster != first.cluster) => {
                 refused("holds backups of several clusters")
             }
-            Some(_) => Ok(Self { env: env.clone(), files, backups, logs, is_single_backup: is_one }),
+            Some(_) => Ok(Self { env: env.clone(), files, backups, daily, logs, is_single_backup: is_one }),
         }
     }
 
@@ -284,6 +294,20 @@ impl Archive {
     /// Whether the caller selected one base backup.
     pub(crate) fn is_single_backup(&self) -> bool {
         self.is_single_backup
+    }
+
+    /// The base backups whose log has expired, oldest first. No other method returns them.
+    pub(crate) fn daily_backups(&self) -> &[Name] {
+        &self.daily
+    }
+
+    /// Tells the operator which of those is closest to a state before the log. `precedes` tells whether a backup is older than that state.
+    pub(crate) fn describe_daily_backup(&self, precedes: impl Fn(&Name) -> bool) -> Option<String> {
+        let closest = self.daily.iter().rfind(|name| precedes(name)).or(self.daily.first())?;
+        Some(format!(
+            "The earlier log has expired. To restore the closest earlier state, or else the oldest, name its file: {}/{closest}",
+            self.files.location().trim_end_matches('/')
+        ))
     }
 
     /// The number of shards that have files.

@@ -41,10 +41,11 @@ use super::state_machine::EventSender;
 use super::witness::WitnessMetadata;
 use crate::clock::Clock;
 use crate::discard::DiscardOrder;
-use crate::disk_space::{DiskSpace, LocalDiskSpace};
+use crate::disk_space::{DiskPressure, DiskSpace, DiskVerdict, LocalDiskSpace, SnapshotNeed};
 use crate::identity::Identity;
 use crate::progress::ApplyProgress;
 use crate::snapshot::SnapshotStore;
+use crate::start_progress::StartProgress;
 use crate::timing::Timing;
 use crate::transport::connection_limit::ConnectionLimiter;
 use crate::transport::messages::{LogDoubts, Probe, SnapshotPhase};
@@ -92,7 +93,8 @@ pub struct Consensus {
     pub(crate) events: EventSender,
     pub(crate) probe: Arc<Mutex<Probe>>,
     pub(crate) snapshot_phase: Arc<Mutex<SnapshotPhase>>,
-    pub(crate) cursor_inbox: super::cursors::CursorInbox,
+    pub(crate) start_progress: Arc<Mutex<Option<StartProgress>>>,
+    pub(crate) search_inbox: super::search_calls::SearchInbox,
     pub(crate) witness_metadata: Arc<WitnessMetadata>,
     pub(crate) host_state: Arc<HostState>,
     pub(crate) snapshots: SnapshotStore,
@@ -154,9 +156,26 @@ impl Consensus {
         self.node_shared.disk_space.get()
     }
 
-    /// Records the free space. With `refuses_entries`, this node stops accepting entries from the leader and falls behind.
-    pub fn set_disk_space(&self, space: Option<DiskSpace>, refuses_entries: bool) {
-        self.node_shared.disk_space.set(space, refuses_entries);
+    /// Records a measurement of the free space.
+    pub fn set_disk_space(&self, verdict: DiskVerdict) {
+        self.node_shared.disk_space.set(verdict);
+        self.log.set_keeps_spares(verdict.pressure == DiskPressure::None);
+    }
+
+    /// The space that the next snapshots of this node need.
+    #[must_use]
+    pub fn snapshot_need(&self) -> SnapshotNeed {
+        self.node_shared.disk_space.snapshot_need()
+    }
+
+    pub(crate) fn local_disk(&self) -> &LocalDiskSpace {
+        &self.node_shared.disk_space
+    }
+
+    /// How far this replica has got with its start, unless it has caught up.
+    #[must_use]
+    pub fn start_progress(&self) -> Option<StartProgress> {
+        *self.start_progress.lock().expect("not poisoned")
     }
 
     /// The number of unauthenticated connections that the cluster bus has rejected, by reason.

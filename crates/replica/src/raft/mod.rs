@@ -25,11 +25,10 @@
 //! | `peer_discovery` | finds members whose addresses have changed |
 //! | `shard_bootstrap`, `shard_group`, `shard_hosts` | creating a shard, placing its leader, moving its replicas |
 //! | `monitoring` | the console's queries to other nodes |
-//! | `cursors` | requests for the search cursors of other nodes |
+//! | `search_calls` | requests for the search cursors of other nodes |
 //! | `hot_keys`, `publish_inbox`, `witness` | hot-key samples, incoming Pub/Sub messages, metadata for witnesses |
 
 pub(crate) mod consensus;
-mod cursors;
 pub(crate) mod discards;
 pub(crate) mod divergence;
 mod empty_copy;
@@ -52,6 +51,7 @@ pub(crate) mod recovering_voter;
 pub(crate) mod regions;
 pub(crate) mod repair_source;
 pub(crate) mod rpc_server;
+mod search_calls;
 pub(crate) mod shard_bootstrap;
 pub(crate) mod shard_group;
 pub(crate) mod shard_hosts;

@@ -85,7 +85,7 @@ pub(crate) struct RpcServer {
     pub(crate) is_only_voter: Arc<std::sync::atomic::AtomicBool>,
     pub(crate) probe: Arc<std::sync::Mutex<Probe>>,
     pub(crate) snapshot_phase: Arc<std::sync::Mutex<SnapshotPhase>>,
-    pub(crate) cursor_inbox: super::cursors::CursorInbox,
+    pub(crate) search_inbox: super::search_calls::SearchInbox,
     pub(crate) witness_metadata: Arc<WitnessMetadata>,
     pub(crate) host_state: Arc<HostState>,
     pub(crate) digests: Arc<DigestHistory>,
@@ -476,7 +476,8 @@ impl RpcServer {
                 .await
                 .map_or_else(Response::Failed, |()| Response::Done(String::new())),
             Request::Region(r) => Response::Region(self.handler.region(r).await),
-            Request::Cursor(r) => self.cursor_inbox.respond(r).await,
+            Request::Cursor(r) => self.search_inbox.cursor(r).await,
+            Request::Search(r) => self.search_inbox.search(r).await,
             Request::HotKeys => Response::HotKeys(self.handler.hot_key_samples()),
             Request::Monitor(query) => Response::Monitor(self.handler.monitor(&query)),
             Request::WouldLead => {

@@ -264,7 +264,7 @@ impl Replica {
             }
             clock::sleep(POLL_INTERVAL).await;
         }
-        let has_room = self.shared.inner.borrow().fits_snapshot(self.consensus().disk_space());
+        let has_room = self.shared.inner.borrow().may_try_snapshot(self.consensus().local_disk().verdict());
         has_room.then_some(()).ok_or("the disk has no room for the majority's snapshot")
     }
 }

@@ -219,7 +219,10 @@ impl Replica {
         let needed = if purged < barrier { barrier.max(wanted) } else { wanted };
         if needed > consensus.registered_snapshot() {
             let is_idle = inner.snapshot_in_progress.is_none() && inner.syncing == 0;
-            if is_idle && needed <= inner.keyspace.index() && inner.fits_snapshot(consensus.disk_space()) {
+            if is_idle
+                && needed <= inner.keyspace.index()
+                && inner.may_try_snapshot(consensus.local_disk().verdict())
+            {
                 consensus.trigger_snapshot();
             }
         } else if purged < barrier {

@@ -647,6 +647,7 @@ impl Replica {
             // Any batch of this run cleans up after earlier runs.
             inner.outbox.tick();
         }
+        self.manage_disk(inner);
         self.schedule_snapshot(inner, false);
         self.follow_up_discards(inner);
         let mut probe = self.shared.consensus.probe.lock().expect("not poisoned");

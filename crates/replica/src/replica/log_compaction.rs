@@ -1,8 +1,7 @@
 //! Log compaction: writes and installs snapshots, and purges the log entries that they cover.
 
-use std::collections::VecDeque;
 use std::io;
-use std::time::Duration;
+use std::path::Path;
 
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
@@ -12,10 +11,11 @@ use tokio::sync::oneshot;
 use super::backup::{PinnedSnapshot, Source};
 use super::event_loop::SWEEP_INTERVAL;
 use super::executor::on_executor;
+use super::log_growth::{LogGrowth, Work};
 use super::{Inner, Replica, report_user_changes};
 use crate::backup::log_archive;
 use crate::codec::unsupported_version::other_version;
-use crate::disk_space::DiskSpace;
+use crate::disk_space::DiskPressure;
 use crate::identity::Identity;
 use crate::raft::consensus::RaftView;
 use crate::raft::log_storage::read_records;
@@ -23,103 +23,35 @@ use crate::snapshot::load::{finish, load_error};
 use crate::snapshot::{READ_BYTES, Snapshot, SnapshotFile, Writer};
 use crate::types::{SnapshotMeta, log_id, term_of};
 
-/// Replaying this much log at startup is always acceptable.
-const REPLAY_BYTES_MAX: u64 = 16 << 20;
 /// The bytes of snapshot produced per slice. That takes a fraction of a millisecond (R9).
 const SNAPSHOT_SLICE_BYTES: usize = 32 << 10;
 /// The largest slice, used after an iteration that applied as many bytes.
 const SNAPSHOT_SLICE_BYTES_MAX: usize = 1 << 20;
 /// The bytes of snapshot written to disk at once.
 const SNAPSHOT_PIECE_BYTES: usize = 128 << 10;
-/// How long after its last request the log archiver is expected back.
-const ARCHIVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// This many archived entries are retained too, because their last batch proves that the log continues the archive.
-const ARCHIVED_ENTRIES_KEPT: u64 = 8;
+
+/// A request of openraft for a snapshot.
+type Ack = oneshot::Sender<io::Result<Snapshot>>;
+
+fn fail_all(acks: Vec<Ack>, error: &io::Error) {
+    for ack in acks {
+        let _ = ack.send(Err(io::Error::new(error.kind(), error.to_string())));
+    }
+}
 
 /// A snapshot being written.
 pub(super) struct SnapshotInProgress {
     meta: SnapshotMeta,
     /// The keyspace's write count at the snapshot.
     version: u64,
+    /// The work that it saves, and the total size of the log at its start.
+    saves: (Work, u64),
     pub(super) writer: Writer,
     /// Bytes that were produced but not written yet.
     chunk: Vec<u8>,
-    ack: oneshot::Sender<io::Result<Snapshot>>,
-    other_acks: Vec<oneshot::Sender<io::Result<Snapshot>>>,
+    acks: Vec<Ack>,
     /// Whether the log has said that entries wait for it.
     pub(super) has_paused_apply: bool,
-}
-
-/// Tracks the growth of the log, to decide when a snapshot is due and what may be purged.
-#[derive(Default)]
-pub(super) struct LogGrowth {
-    pub(super) total: u64,
-    pub(super) at_snapshot: u64,
-    pub(super) last_snapshot_bytes: u64,
-    /// Checkpoints of (index, total bytes at that index), one per [`LogGrowth::STEP`] bytes of the retained log.
-    marks: VecDeque<(u64, u64)>,
-    /// A snapshot was requested and has not started. Only an injected bug reads this.
-    pub(super) requested: bool,
-    /// The other voters are being asked whether a snapshot may start.
-    pub(super) asks_for_turn: bool,
-    /// The last index that a snapshot covers.
-    pub(super) covered: u64,
-    /// Keep none of the log that the next snapshot covers.
-    keeps_nothing: bool,
-    /// The index that openraft was last asked to purge up to.
-    purge_requested: u64,
-    /// The index after which the log archiver last fetched entries, and when.
-    archiver_position: Option<(u64, Instant)>,
-    /// The entries after this one are retained for backups.
-    retained: Option<u64>,
-    /// The entries up to this one are not retained, because one of their segments is damaged (R198).
-    pub(super) damaged_until: u64,
-}
-
-impl LogGrowth {
-    const STEP: u64 = 1 << 20;
-
-    pub(super) fn add(&mut self, index: u64, bytes: u64) {
-        self.total += bytes + 64;
-        if self.marks.back().is_none_or(|m| self.total - m.1 >= Self::STEP) {
-            self.marks.push_back((index, self.total));
-        }
-    }
-
-    /// Whether loading a new snapshot would be faster than replaying the log since the last one.
-    pub(super) fn is_replay_slow(&self) -> bool {
-        self.total - self.at_snapshot >= REPLAY_BYTES_MAX.max(self.last_snapshot_bytes / 8)
-    }
-
-    /// The last index that is more than `keep` bytes before the end of the log.
-    fn purgeable(&self, keep: u64) -> Option<u64> {
-        let older = self.marks.partition_point(|(_, total)| total + keep < self.total);
-        Some(self.marks.get(older.checked_sub(1)?)?.0)
-    }
-
-    /// The index up to which a shard purges for the sake of other shards. It spares the entries that are about to be archived.
-    fn limit_for_archiver(&self, covered: u64) -> u64 {
-        let followed = self.archiver_position.filter(|(_, at)| at.elapsed() < ARCHIVER_TIMEOUT);
-        followed
-            .map_or(covered, |(index, _)| self.before_archived(index).max(self.damaged_until).min(covered))
-    }
-
-    /// The last entry that may be purged if the archive ends at `index`. Where a snapshot ends, its digest identifies the position.
-    fn before_archived(&self, index: u64) -> u64 {
-        if index < self.covered { index.saturating_sub(ARCHIVED_ENTRIES_KEPT) } else { index }
-    }
-
-    /// Records that the log was purged up to `upto`.
-    fn purged(&mut self, upto: u64) {
-        let gone = self.marks.partition_point(|(index, _)| *index <= upto);
-        self.marks.drain(..gone);
-    }
-
-    /// The bytes of log after `index`, accurate to one [`LogGrowth::STEP`].
-    fn since(&self, index: u64) -> u64 {
-        let next = self.marks.partition_point(|(at, _)| *at <= index);
-        self.marks.get(next).map_or(0, |(_, total)| self.total - total)
-    }
 }
 
 /// The seed for LFU counters and eviction sampling. It differs for every node and every run.
@@ -148,6 +80,11 @@ impl Replica {
     /// cannot outrun the snapshot.
     pub(super) fn snapshot_slice(&self, inner: &mut Inner, grown: u64) {
         let Some(building) = &mut inner.snapshot_in_progress else { return };
+        if let Err(error) = building.writer.check() {
+            let building = inner.snapshot_in_progress.take().expect("checked");
+            inner.keyspace.exclusive().snapshot_abort();
+            return self.give_up_snapshot(inner, building.acks, &error);
+        }
         if !building.writer.has_capacity() {
             return;
         }
@@ -165,33 +102,52 @@ impl Replica {
     }
 
     async fn finish_snapshot(self, building: SnapshotInProgress) {
-        let SnapshotInProgress { meta, version, writer, ack, other_acks: also, .. } = building;
-        let result = match self.shared.changesets.flushed().await {
-            Ok(()) => writer.finish_chunks().await,
-            Err(error) => Err(error),
-        };
-        self.shared.inner.borrow_mut().syncing -= u64::from(!is_injected(Bug::SyncingSnapshotIsNew));
-        if let Ok(file) = &result {
+        let SnapshotInProgress { meta, version, saves: (work, total), writer, acks, .. } = building;
+        let flushed = self.shared.changesets.flushed().await;
+        let written = if flushed.is_ok() { Some(writer.finish_chunks().await) } else { None };
+        let index = meta.last_log_id.as_ref().map_or(0, |id| id.index);
+        {
             let mut inner = self.shared.inner.borrow_mut();
-            inner.saved_version = version;
-            let index = meta.last_log_id.as_ref().map_or(0, |id| id.index);
+            inner.syncing -= u64::from(!is_injected(Bug::SyncingSnapshotIsNew));
+            let file = match (flushed, written) {
+                (_, Some(Ok(file))) => file,
+                (_, Some(Err(error))) => return self.give_up_snapshot(&mut inner, acks, &error),
+                // Other regions depend on the changesets, so this error stops the node.
+                (flushed, None) => {
+                    return fail_all(acks, &flushed.expect_err("otherwise the snapshot is written"));
+                }
+            };
+
             tracing::info!(index, bytes = file.bytes, "snapshot written");
+            inner.saved_version = version;
             inner.stats.snapshots += 1;
             inner.last_snapshot_ms = self.shared.consensus.clock().now_ms();
-            inner.growth.last_snapshot_bytes = file.bytes;
-            inner.snapshots.expect(&meta, file);
+            // A snapshot that was installed meanwhile has reset the counts.
+            if index >= inner.growth.covered {
+                inner.growth.saved(file.bytes, work, total);
+                inner.growth.covered = index;
+            }
+            inner.note_snapshot(file.bytes);
+            inner.snapshots.expect(&meta, &file);
             inner.snapshots.remove_old();
+            for ack in acks {
+                let _ = ack.send(Ok(Snapshot { meta: meta.clone(), snapshot: file.clone() }));
+            }
         }
-        let done = result.is_ok();
-        for ack in also {
-            let shared = result.as_ref().map(|file| Snapshot { meta: meta.clone(), snapshot: file.clone() });
-            let _ = ack.send(shared.map_err(|e| io::Error::new(e.kind(), e.to_string())));
+        self.purge(index).await;
+    }
+
+    /// Continues without a snapshot that has failed. The log still has its entries.
+    fn give_up_snapshot(&self, inner: &mut Inner, acks: Vec<Ack>, error: &io::Error) {
+        tracing::warn!("a snapshot has failed, and will be tried again: {error}");
+        inner.note_failed_snapshot(self.shared.consensus.local_disk().verdict(), error);
+        if is_injected(Bug::FailedSnapshotStopsNode) {
+            return fail_all(acks, error);
         }
-        let _ = ack.send(result.map(|snapshot| Snapshot { meta: meta.clone(), snapshot }));
-        if done {
-            self.shared.inner.borrow_mut().growth.covered =
-                meta.last_log_id.as_ref().map_or(0, |id| id.index);
-            self.purge(meta.last_log_id.as_ref().map_or(0, |id| id.index)).await;
+        // An error would stop Raft. openraft ignores a snapshot that is not newer than its own, and never reads its file.
+        let snapshot = SnapshotFile { path: Path::new("").into(), bytes: 0 };
+        for ack in acks {
+            let _ = ack.send(Ok(Snapshot { meta: SnapshotMeta::default(), snapshot: snapshot.clone() }));
         }
     }
 
@@ -206,19 +162,20 @@ impl Replica {
         while self.shared.inner.borrow().snapshots.is_sending() {
             clock::sleep(SWEEP_INTERVAL).await;
         }
-        let upto = {
-            let mut inner = self.shared.inner.borrow_mut();
-            let keep = inner.options.log_keep_bytes.max(inner.growth.last_snapshot_bytes / 4);
-            let keeps_nothing = std::mem::take(&mut inner.growth.keeps_nothing);
-            if keeps_nothing {
-                Some(inner.growth.limit_for_archiver(covered)).max(inner.growth.purgeable(keep))
-            } else {
-                inner.growth.purgeable(keep)
-            }
+        let keeps_nothing = std::mem::take(&mut self.shared.inner.borrow_mut().growth.keeps_nothing);
+        self.purge_up_to(&mut self.shared.inner.borrow_mut(), covered, keeps_nothing);
+    }
+
+    pub(super) fn purge_up_to(&self, inner: &mut Inner, covered: u64, keeps_nothing: bool) {
+        let consensus = &self.shared.consensus;
+        let before_tail = inner.growth.purgeable(inner.tail_bytes(), consensus.log.state(consensus.shard()));
+        let upto = match keeps_nothing || consensus.local_disk().verdict().pressure > DiskPressure::None {
+            true => Some(inner.growth.limit_for_archiver(covered)).max(before_tail),
+            false => before_tail,
         };
-        if let Some(upto) = upto.map(|i| i.min(covered).min(self.retention_floor())) {
-            self.shared.inner.borrow_mut().growth.purge_requested = upto;
-            self.shared.consensus.purge(upto);
+        if let Some(upto) = upto.map(|index| index.min(covered).min(self.retention_floor_of(inner))) {
+            inner.growth.purge_requested = upto;
+            consensus.purge(upto);
         }
     }
 
@@ -230,21 +187,20 @@ impl Replica {
 
     /// The last entry that may be purged as far as backups and the standby region are concerned.
     pub(super) fn retention_floor(&self) -> u64 {
-        let (inner, consensus) = (self.shared.inner.borrow(), &self.shared.consensus);
-        if consensus.disk_space().is_some_and(|space| space.is_short) {
+        self.retention_floor_of(&self.shared.inner.borrow())
+    }
+
+    fn retention_floor_of(&self, inner: &Inner) -> u64 {
+        let consensus = &self.shared.consensus;
+        if consensus.local_disk().verdict().pressure == DiskPressure::Severe {
             return u64::MAX;
         }
+        let log = consensus.log.state(consensus.shard());
+        let beyond = |most: u64| inner.growth.purgeable(most, log).unwrap_or(0);
         let most = inner.options.follower_log_max.max(inner.growth.last_snapshot_bytes);
         let retained = inner.growth.retained.map(|index| inner.growth.before_archived(index));
-        let backups = retained.map_or(u64::MAX, |index| index.max(inner.growth.purgeable(most).unwrap_or(0)));
-        let (most, log) =
-            ((inner.options.limits)().backlog_bytes_max, consensus.log.state(consensus.shard()));
-        // The sizes of the entries before the startup snapshot are not known one by one.
-        let beyond_limit = inner.growth.purgeable(most).unwrap_or_else(|| {
-            let [purged, last] = [log.purged, log.last].map(|entry| entry.map_or(0, |(index, _)| index));
-            let surplus = u128::from(last - purged) * u128::from(log.bytes.saturating_sub(most));
-            purged + (surplus / u128::from(log.bytes.max(1))) as u64
-        });
+        let backups = retained.map_or(u64::MAX, |index| index.max(beyond(most)));
+        let beyond_limit = beyond((inner.options.limits)().backlog_bytes_max);
         if is_injected(Bug::BacklogPurged) {
             backups
         } else {
@@ -392,13 +348,16 @@ impl Replica {
         let mut inner = self.shared.inner.borrow_mut();
         if let Some(building) = inner.snapshot_in_progress.take() {
             // An error would stop Raft, whereas openraft ignores a snapshot that is not newer than its own.
-            let _ = building.ack.send(Ok(Snapshot { meta: meta.clone(), snapshot: file.clone() }));
+            for ack in building.acks {
+                let _ = ack.send(Ok(Snapshot { meta: meta.clone(), snapshot: file.clone() }));
+            }
         }
         tracing::info!(index = keyspace.index(), bytes = file.bytes, "installed a snapshot");
         inner.membership = meta.last_membership;
-        inner.growth = LogGrowth { last_snapshot_bytes: file.bytes, ..LogGrowth::default() };
+        inner.growth = LogGrowth::after_snapshot(keyspace.index(), file.bytes);
         inner.saved_version = keyspace.version();
         inner.stats.installs += 1;
+        inner.replay = None;
         if inner.is_witness || inner.non_hosting.is_none() && !keyspace.is_metadata_only() {
             return self.replace_state(&mut inner, keyspace);
         }
@@ -441,16 +400,12 @@ impl Replica {
 }
 
 impl Inner {
-    /// Whether the disk has space for another snapshot. A failure to write one stops the node.
-    pub(super) fn fits_snapshot(&self, space: Option<DiskSpace>) -> bool {
-        let LogGrowth { total, at_snapshot, last_snapshot_bytes, .. } = self.growth;
-        let (at_most, in_memory) = (last_snapshot_bytes + total - at_snapshot, (self.options.memory)().used);
-        // The memory usage is 0 if it is unknown.
-        let bytes = if in_memory > 0 { at_most.min(in_memory) } else { at_most };
-        space.is_none_or(|space| space.free > bytes)
+    /// The bytes of log that compaction keeps for followers that lag a little.
+    pub(super) fn tail_bytes(&self) -> u64 {
+        self.options.log_keep_bytes.max(self.growth.last_snapshot_bytes / 4)
     }
 
-    pub(super) fn begin_snapshot(&mut self, ack: oneshot::Sender<io::Result<Snapshot>>) {
+    pub(super) fn begin_snapshot(&mut self, ack: Ack) {
         self.growth.requested = false;
         if self.non_hosting.is_some() {
             // The request predates the switch to non-hosting. openraft ignores a snapshot that is not newer.
@@ -461,10 +416,9 @@ impl Inner {
         }
         if let Some(building) = &mut self.snapshot_in_progress {
             // Both requests wait for the snapshot that is being written.
-            building.other_acks.push(ack);
+            building.acks.push(ack);
             return;
         }
-        self.growth.at_snapshot = self.growth.total;
         let index = self.keyspace.index();
         let last_log_id = (index > 0 || self.applied_term > 0).then(|| log_id(self.applied_term, index));
         let meta = SnapshotMeta { last_log_id, last_membership: self.membership.clone() };
@@ -477,10 +431,10 @@ impl Inner {
         self.snapshot_in_progress = Some(SnapshotInProgress {
             meta,
             version,
+            saves: (self.growth.unsaved, self.growth.total),
             writer,
             chunk: Vec::new(),
-            ack,
-            other_acks: Vec::new(),
+            acks: vec![ack],
             has_paused_apply: false,
         });
     }

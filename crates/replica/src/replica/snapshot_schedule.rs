@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use quorate_inject::{Bug, is_injected};
 
 use super::{Inner, Replica};
+use crate::disk_space::{DiskPressure, DiskVerdict};
 use crate::raft::consensus::Consensus;
 use crate::transport::messages::{Request, Response, SnapshotPhase};
 use crate::types::NodeId;
@@ -32,27 +33,72 @@ fn goes_first((other, phase): (NodeId, SnapshotPhase), me: NodeId) -> bool {
     phase == SnapshotPhase::Writing || phase == SnapshotPhase::Waiting && other < me
 }
 
+/// How close the replay after a crash is to `replay-time-max`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Urgency {
+    None,
+    /// It would take half of that. The other half is for the entries that arrive while the snapshot is written.
+    Due,
+    /// The snapshot cannot wait for its turn any longer.
+    Overdue,
+}
+
+impl Inner {
+    /// The growth of the log that triggers a snapshot.
+    fn log_bytes_due(&self, disk: DiskVerdict) -> u64 {
+        let due = self.options.snapshot_log_bytes.max(self.growth.last_snapshot_bytes);
+        // A snapshot that is being sent to a follower must not be superseded again and again: see `SnapshotStore::remove_old`.
+        let due = if self.snapshots.is_sending() { due.saturating_mul(4) } else { due };
+        // A snapshot allows log compaction, which frees disk space.
+        let due = if disk.pressure > DiskPressure::None { due.min(disk.log_bytes_max) } else { due };
+        let is_short = disk.space.is_some_and(|space| space.is_short);
+        if is_short || self.is_witness { due.min(SHORT_SNAPSHOT_LOG_BYTES) } else { due }
+    }
+
+    /// Whether the disk needs space, and the next snapshot would be much smaller than the last one.
+    fn would_shrink(&self, disk: DiskVerdict) -> bool {
+        let gain = self.growth.last_snapshot_bytes.saturating_sub(self.disk_use.estimate);
+        disk.pressure > DiskPressure::None
+            && self.keyspace.version() != self.saved_version
+            && gain > (self.growth.last_snapshot_bytes / 4).max(1 << 20)
+    }
+
+    fn replay_urgency(&self) -> Urgency {
+        let limit = (self.options.limits)().replay_time_max;
+        // See `log_bytes_due`.
+        let limit = if self.snapshots.is_sending() { limit * 4 } else { limit };
+        match self.growth.unsaved.time {
+            time if limit.is_zero() || time < limit / 2 => Urgency::None,
+            time if time < limit * 3 / 4 => Urgency::Due,
+            _ => Urgency::Overdue,
+        }
+    }
+
+    fn may_wait_for_turn(&self, grown: u64, due: u64, urgency: Urgency, disk: DiskVerdict) -> bool {
+        let is_brief = grown < due && self.growth.last_snapshot_bytes < TURN_BYTES_MIN;
+        urgency < Urgency::Overdue
+            && !is_brief
+            && disk.pressure == DiskPressure::None
+            && may_wait(grown, due, disk.space.map(|space| space.free))
+    }
+}
+
 impl Replica {
     /// Requests a snapshot if one is due. Each sweep repeats that, because openraft ignores a request while it finishes a snapshot.
     pub(super) fn schedule_snapshot(&self, inner: &mut Inner, has_turn: bool) {
         let consensus = &self.shared.consensus;
-        let grown = inner.growth.total - inner.growth.at_snapshot;
-        let due = inner.options.snapshot_log_bytes.max(inner.growth.last_snapshot_bytes);
-        // A snapshot that is being sent to a follower must not be superseded again and again: see `SnapshotStore::remove_old`.
-        let due = if inner.snapshots.is_sending() { due * 4 } else { due };
-        // A snapshot allows log compaction, which frees disk space.
-        let room = consensus.disk_space();
-        let is_short = room.is_some_and(|room| room.is_short);
-        let due = if is_short || inner.is_witness { due.min(SHORT_SNAPSHOT_LOG_BYTES) } else { due };
-        let is_due = grown >= due
+        let (disk, grown) = (consensus.local_disk().verdict(), inner.growth.total - inner.growth.at_snapshot);
+        let due = inner.log_bytes_due(disk);
+        let urgency = inner.replay_urgency();
+        let is_due = (grown >= due || urgency > Urgency::None || inner.would_shrink(disk))
             && inner.non_hosting.is_none()
             && !(inner.growth.requested && is_injected(Bug::SnapshotRequestedOnce))
-            && inner.fits_snapshot(room);
-        let phase = if inner.snapshot_in_progress.is_some() {
+            && inner.may_try_snapshot(disk);
+        let phase = if inner.snapshot_in_progress.is_some() || inner.syncing > 0 {
             SnapshotPhase::Writing
         } else if !is_due {
             SnapshotPhase::Idle
-        } else if !has_turn && may_wait(grown, due, room.map(|room| room.free)) {
+        } else if !has_turn && inner.may_wait_for_turn(grown, due, urgency, disk) {
             if !std::mem::replace(&mut inner.growth.asks_for_turn, true) {
                 tokio::task::spawn_local(self.clone().ask_for_turn());
             }

@@ -14,11 +14,22 @@ pub(crate) fn load(reader: Reader) -> io::Result<Keyspace> {
 }
 
 /// Loads a snapshot. `is_metadata_only` is the required kind, or `None` for either.
-pub(crate) fn load_as(mut reader: Reader, is_metadata_only: Option<bool>) -> io::Result<Keyspace> {
+pub(crate) fn load_as(reader: Reader, is_metadata_only: Option<bool>) -> io::Result<Keyspace> {
+    load_reporting(reader, is_metadata_only, |_| {})
+}
+
+/// The same. Calls `report` with the bytes that are loaded so far.
+pub(crate) fn load_reporting(
+    mut reader: Reader,
+    is_metadata_only: Option<bool>,
+    mut report: impl FnMut(u64),
+) -> io::Result<Keyspace> {
     let file = reader.file().clone();
-    let mut restore = Restore::new();
+    let (mut restore, mut loaded) = (Restore::new(), 0);
     while let Some(chunk) = reader.next_chunk()? {
         restore.push(&chunk).map_err(|e| load_error(&file, e))?;
+        loaded += chunk.len() as u64;
+        report(loaded);
     }
     finish(restore, &file, is_metadata_only)
 }

@@ -135,6 +135,8 @@ pub(crate) enum Request {
     LastPurged,
     /// Asks how far the node is with this entry, for a discard. Only for binaries that support cluster version 9.
     EntryState(u64),
+    /// Only for binaries that support cluster version 9.
+    Search(SearchRequest),
 }
 
 impl Request {
@@ -142,6 +144,47 @@ impl Request {
     pub(crate) fn for_vote(request: VoteRequest<TypeConfig>, is_pre_vote: bool) -> Self {
         if is_pre_vote { Self::PreVote(request) } else { Self::Vote(request) }
     }
+}
+
+/// A search that the caller cannot execute, because it is building the index.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum SearchRequest {
+    /// Executes it, and returns the first chunk of its reply.
+    Execute {
+        /// The database.
+        db: usize,
+        /// The number of the ACL user.
+        user: u64,
+        /// The protocol of the client.
+        is_resp3: bool,
+        /// The command line.
+        args: Vec<Vec<u8>>,
+    },
+    /// Returns a further chunk.
+    Fetch {
+        /// The ID of the reply.
+        id: u64,
+        /// The start of the chunk.
+        offset: usize,
+    },
+}
+
+/// The response to a [`SearchRequest`].
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub enum SearchResponse {
+    /// The node has no complete index, or no longer has the reply.
+    Unavailable,
+    /// The error reply of the search.
+    Error(String),
+    /// A part of the reply.
+    Chunk {
+        /// The ID of the reply.
+        id: u64,
+        /// The part.
+        bytes: Vec<u8>,
+        /// The size of the reply.
+        total: usize,
+    },
 }
 
 /// A request for a search cursor of the receiver.
@@ -334,6 +377,7 @@ pub(crate) enum Response {
     /// A term and an index.
     LastPurged((u64, u64)),
     EntryState(Answer),
+    Search(SearchResponse),
 }
 
 /// The leader's response to a read index request.

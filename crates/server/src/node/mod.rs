@@ -187,6 +187,7 @@ async fn serve_node(
 
             resident: resident_bytes,
             cpu: cpu_seconds,
+            pages: Some(allocator::PAGES),
             allocator: ALLOCATOR,
             on_entry: crash_marker::record,
             clients_max: limits::clients_max(),

@@ -54,7 +54,7 @@ impl Cores for WorkerThreads {
         if pool.is_none() {
             let builder = ThreadPoolBuilder::new().num_threads(self.threads).stack_size(STACK_BYTES);
             let builder = builder.thread_name(|_| "worker".to_owned());
-            *pool = builder.exit_handler(|_| allocator::flush_on_exit()).build().ok();
+            *pool = builder.build().ok();
         }
         // If no thread can be created, the main thread does all the work.
         let Some(pool) = &*pool else { return work() };

@@ -12,12 +12,14 @@
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::cell::Cell;
+use std::ffi::c_void;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use mimalloc::MiMalloc;
 use quorate_memory::allocated_bytes;
 use quorate_search::Graphs;
+use quorate_session::Pages;
 
 use super::large_blocks;
 
@@ -25,6 +27,28 @@ use super::large_blocks;
 const FLUSH_BYTES: i64 = 16 << 10;
 /// An allowance for the code pages that a node faults in shortly after it starts serving.
 const CODE_ALLOWANCE_BYTES: u64 = 2 << 20;
+
+/// A counter at this value is so far from 0 that every change exceeds the threshold.
+const ALWAYS_FLUSH: i64 = i64::MAX / 2;
+/// Defragmentation empties the pages of which at most this percentage is in use.
+const SPARSE_PERCENT: usize = 70;
+
+unsafe extern "C" {
+    /// With a null heap, it answers for the pages of all threads. It is false for the page that the allocator is filling.
+    fn mi_unsafe_heap_page_is_under_utilized(heap: *mut c_void, block: *const c_void, percent: usize)
+    -> bool;
+    fn mi_collect(is_forced: bool);
+}
+
+/// What defragmentation needs of mimalloc.
+pub(crate) const PAGES: Pages = Pages {
+    // SAFETY: the caller owns a block at this address, so its page stays. The counts of another thread's page may be out of date.
+    is_sparse: |block| unsafe {
+        mi_unsafe_heap_page_is_under_utilized(std::ptr::null_mut(), block.cast(), SPARSE_PERCENT)
+    },
+    // SAFETY: any thread may call this at any time.
+    release: || unsafe { mi_collect(true) },
+};
 
 /// The bytes that all threads have flushed.
 static FLUSHED: AtomicI64 = AtomicI64::new(0);
@@ -42,17 +66,20 @@ static STARTUP: AtomicU64 = AtomicU64::new(0);
 static GRAPHS: OnceLock<Graphs> = OnceLock::new();
 
 thread_local! {
-    /// The bytes that this thread has not flushed yet. It has no destructor, so it is usable until the thread exits.
-    static UNFLUSHED: Cell<i64> = const { Cell::new(0) };
+    /// The bytes that this thread has not flushed yet, plus the baseline. It has no destructor, so it is usable until the thread exits.
+    static UNFLUSHED: Cell<i64> = const { Cell::new(ALWAYS_FLUSH) };
     /// The value to which a flush resets the thread's counter.
-    static BASELINE: Cell<i64> = const { Cell::new(0) };
+    static BASELINE: Cell<i64> = const { Cell::new(ALWAYS_FLUSH) };
+    /// Whether the thread has registered [`ON_EXIT`]. Its first allocation does that.
+    static IS_REGISTERED: Cell<bool> = const { Cell::new(false) };
+    static ON_EXIT: FlushOnExit = const { FlushOnExit };
     /// The bytes that this thread has flushed.
     static OWN_FLUSHED: Cell<i64> = const { Cell::new(0) };
 }
 
 /// What this thread has allocated, minus what it has freed. It may wrap around.
 pub(crate) fn thread_bytes() -> i64 {
-    OWN_FLUSHED.get().wrapping_add(UNFLUSHED.get())
+    OWN_FLUSHED.get().wrapping_add(UNFLUSHED.get() - BASELINE.get())
 }
 
 /// The bytes in use: exact for this thread's allocations, approximate for those of other threads.
@@ -61,7 +88,7 @@ pub(crate) fn bytes_in_use() -> u64 {
 }
 
 fn bytes_in_blocks() -> u64 {
-    u64::try_from(FLUSHED.load(Ordering::Relaxed) + UNFLUSHED.get()).unwrap_or(0)
+    u64::try_from(FLUSHED.load(Ordering::Relaxed) + (UNFLUSHED.get() - BASELINE.get())).unwrap_or(0)
 }
 
 /// The memory that is measured once. It is part of [`startup_bytes`], so it does not count towards `maxmemory`.
@@ -112,6 +139,10 @@ fn flush_counter(own: i64) {
     UNFLUSHED.set(BASELINE.get());
     OWN_FLUSHED.set(OWN_FLUSHED.get().wrapping_add(own - BASELINE.get()));
     FLUSHED.fetch_add(own - BASELINE.get(), Ordering::Relaxed);
+    if !IS_REGISTERED.replace(true) && ON_EXIT.try_with(|_| ()).is_ok() {
+        BASELINE.set(0);
+        UNFLUSHED.set(0);
+    }
 }
 
 /// Adds this thread's counter to the global one.
@@ -119,12 +150,15 @@ pub(crate) fn flush() {
     flush_counter(UNFLUSHED.get());
 }
 
-/// Flushes now and at every later allocation. An exiting thread calls this, because its unflushed bytes would be miscounted forever.
-pub(crate) fn flush_on_exit() {
-    flush();
-    // The counter is now so far from 0 that every change exceeds the threshold.
-    BASELINE.set(i64::MAX / 2);
-    UNFLUSHED.set(BASELINE.get());
+/// Flushes when its thread exits, and at every later allocation. The unflushed bytes would otherwise be miscounted forever.
+struct FlushOnExit;
+
+impl Drop for FlushOnExit {
+    fn drop(&mut self) {
+        flush();
+        BASELINE.set(ALWAYS_FLUSH);
+        UNFLUSHED.set(ALWAYS_FLUSH);
+    }
 }
 
 fn block_bytes(size: usize) -> i64 {
@@ -200,6 +234,16 @@ mod tests {
         assert!(grown >= 1_024_000, "{grown}");
         drop(blocks);
         assert!(bytes_in_use() < before + grown - 900_000);
+    }
+
+    #[test]
+    fn threads_that_end_leave_no_error_in_the_count() {
+        let before = bytes_in_use();
+        for _ in 0..2000 {
+            drop(std::thread::Builder::new().spawn(|| vec![1_u8; 10_000]).unwrap().join().unwrap());
+        }
+        let grown: Vec<_> = (0..30).map(|_| vec![1_u8; 1 << 20]).collect();
+        assert!(bytes_in_use() > before + (20 << 20), "{}", grown.len());
     }
 
     #[test]

@@ -25,6 +25,10 @@ struct Report {
     warnings: Vec<String>,
     /// With continuous backup: every write acknowledged before this time (Unix milliseconds) is in a backup.
     backups_complete_ms: Option<u64>,
+    /// Every moment from this time on can be restored.
+    backups_since_ms: Option<u64>,
+    /// The time of the oldest base backup.
+    backups_oldest_ms: Option<u64>,
     /// Whether `backup-to` is set.
     backups_enabled: bool,
     /// How many more voters may fail, as the minimum over all shards. -1 means that a shard has lost its quorum.
@@ -74,6 +78,10 @@ pub(crate) fn run(command: &Status) -> anyhow::Result<ExitCode> {
         let what = match format!("{error:#}") {
             text if text.contains("NOAUTH") => "requires a password: set QUORATE_PASSWORD or use --password",
             text if text.contains("WRONGPASS") => "rejects the user or the password",
+            _ if error.downcast_ref().is_some_and(is_closed) => {
+                "closed the connection without a reply. Is this its client port, and does that need --tls? By default, the port of the \
+                 cluster bus is 10000 higher"
+            }
             _ => "is unreachable",
         };
         error.context(format!("the node {addr} {what}"))
@@ -94,6 +102,10 @@ pub(crate) fn run(command: &Status) -> anyhow::Result<ExitCode> {
     };
     writeln!(io::stdout(), "{text}")?;
     Ok(if report.is_serving() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+fn is_closed(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof)
 }
 
 /// Queries the status of all members concurrently.
@@ -134,6 +146,8 @@ fn report(members: Vec<Member>, views: Vec<io::Result<NodeView>>) -> Report {
     let failures_to_spare = overview::failures_to_spare(&answered);
     let backups_enabled = answered.iter().any(|view| view.backups_enabled);
     let backups_complete_ms = views.iter().flatten().filter_map(|view| view.backups_complete_ms).max();
+    let backups_since_ms = answered.iter().filter_map(|view| view.backups_since_ms).max();
+    let backups_oldest_ms = answered.iter().filter_map(|view| view.backups_oldest_ms).max();
     // All nodes report the same downtime, except a partitioned one.
     let downtime = views.iter().flatten().find(|view| view.not_ready.is_none());
     let downtime = downtime.map_or_else(Vec::new, |view| view.downtime.clone());
@@ -142,6 +156,8 @@ fn report(members: Vec<Member>, views: Vec<io::Result<NodeView>>) -> Report {
         leader,
         warnings,
         backups_complete_ms,
+        backups_since_ms,
+        backups_oldest_ms,
         backups_enabled,
         failures_to_spare,
         downtime,
@@ -218,6 +234,10 @@ fn table(report: &Report) -> String {
     }
     if let Some(ms) = report.backups_complete_ms {
         lines.push(format!("backup: restorable up to {}", calendar::utc(ms)));
+        if let Some((since_ms, oldest_ms)) = report.backups_since_ms.zip(report.backups_oldest_ms) {
+            let [since, oldest] = [since_ms.min(ms), oldest_ms.min(ms)].map(calendar::utc);
+            lines.push(format!("retention: every moment since {since}; the oldest state is of {oldest}"));
+        }
     } else if report.backups_enabled {
         lines.push(format!("backup: {}", overview::NO_BACKUP_YET));
     }

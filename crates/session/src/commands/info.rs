@@ -124,6 +124,7 @@ fn search(cx: &Cx<'_>, out: &mut String) {
         "search_running_queries": counters.running,
         "search_timeouts": counters.timeouts,
         "search_refused_while_loading": counters.refused_while_loading,
+        "search_forwarded_while_loading": counters.forwarded,
         "search_cursors": counters.cursors,
         "search_write_stalls": counters.write_stalls,
         "search_rebuilds": counters.rebuilds,
@@ -212,7 +213,7 @@ fn memory(cx: &Cx<'_>, out: &mut String) {
         "mem_bookkeeping": cx.node.shards.sum(|shard| shard.with_keyspace(Keyspace::bookkeeping_bytes) as u64),
         "mem_speculation_peak": cx.node.speculation_peak_bytes(),
         "mem_allocator": cx.node.process.allocator,
-        "active_defrag_running": 0,
+        "active_defrag_running": cx.node.defrag.effort.get(),
         "lazyfree_pending_objects": pending,
         "lazyfreed_objects": cx.node.totals_since_reset().usage.freed,
         "quorate_read_snapshots": cx.node.snapshot_usage().0,
@@ -260,7 +261,7 @@ fn persistence(cx: &Cx<'_>, out: &mut String) {
         "rdb_changes_since_last_save": shards.sum(Replica::changes_since_snapshot),
         "rdb_bgsave_in_progress": u8::from(shards.sum(Replica::snapshots_in_progress) > 0),
         "rdb_last_save_time": last_saves.min().unwrap_or_default() / 1000,
-        "rdb_last_bgsave_status": "ok",
+        "rdb_last_bgsave_status": if shards.all().iter().any(|shard| shard.snapshot_failure().is_some()) { "err" } else { "ok" },
         "rdb_last_bgsave_time_sec": -1,
         "rdb_current_bgsave_time_sec": -1,
         "rdb_saves": stats.snapshots,
@@ -295,7 +296,15 @@ fn persistence(cx: &Cx<'_>, out: &mut String) {
         "quorate_log_kept_bytes": kept_for.map_or(0, |(_, bytes)| bytes),
         "quorate_snapshots_written": stats.snapshots,
         "quorate_snapshots_installed": stats.installs,
+        "quorate_disk_reserved": cx.node.cluster.consensus().disk_space().map_or(0, |room| room.least),
+        "quorate_replay_ms": shards.sum(|shard| shard.replay_time().as_millis() as u64),
     );
+    if let Some(progress) = cx.node.cluster.start_progress().filter(|_| !cx.node.is_ready()) {
+        lines!(out,
+            "loading_loaded_perc": format!("{:.2}", progress.percent()),
+            "loading_eta_seconds": progress.time_left().as_secs() + 1,
+        );
+    }
 }
 
 fn stats(cx: &Cx<'_>, out: &mut String) {
@@ -339,11 +348,11 @@ fn stats(cx: &Cx<'_>, out: &mut String) {
         "total_forks": 0,
         "migrate_cached_sockets": 0,
         "slave_expires_tracked_keys": 0,
-        "active_defrag_hits": 0,
-        "active_defrag_misses": 0,
+        "active_defrag_hits": cx.node.defrag.moved.get(),
+        "active_defrag_misses": cx.node.defrag.kept.get(),
         "active_defrag_key_hits": 0,
         "active_defrag_key_misses": 0,
-        "total_active_defrag_time": 0,
+        "total_active_defrag_time": cx.node.defrag.time.get().as_millis(),
         "current_active_defrag_time": 0,
         "tracking_total_keys": tracking.keys,
         "tracking_total_items": tracking.items,

@@ -155,8 +155,9 @@ pub(super) fn malloc_stats(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult 
     Ok(())
 }
 
-/// `MEMORY PURGE` does nothing: the allocator returns pages by itself.
-pub(super) fn purge(reply: &mut Reply<'_>) -> CommandResult {
+/// `MEMORY PURGE`
+pub(super) fn purge(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
+    cx.node.process.pages.inspect(|pages| (pages.release)());
     reply.ok();
     Ok(())
 }

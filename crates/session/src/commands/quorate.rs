@@ -21,7 +21,7 @@ pub(super) fn status(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
         reply.int(n as i64);
     };
     let (not_ready, warnings) = (cx.node.cluster.not_ready_for_clients(), cx.node.cluster.warnings());
-    reply.map(22);
+    reply.map(24);
     number(reply, "id", cx.node.cluster.node_id());
     number(reply, "term", view.term);
     reply.bulk(b"leader");
@@ -42,10 +42,18 @@ pub(super) fn status(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
     number(reply, "ready", u64::from(not_ready.is_none()));
     reply.bulk(b"not-ready");
     reply.bulk(not_ready.unwrap_or_default().as_bytes());
-    reply.bulk(b"backups-complete-ms");
-    match cx.node.cluster.backups().complete_ms {
-        Some(ms) => reply.int(ms as i64),
-        None => reply.null(),
+    let backups = cx.node.cluster.backups();
+    let times = [
+        ("backups-complete-ms", backups.complete_ms),
+        ("backups-since-ms", backups.since_ms),
+        ("backups-oldest-ms", backups.oldest_ms),
+    ];
+    for (name, time) in times {
+        reply.bulk(name.as_bytes());
+        match time {
+            Some(ms) => reply.int(ms as i64),
+            None => reply.null(),
+        }
     }
     let downtime = cx.node.downtime();
     reply.bulk(b"downtime");

@@ -41,6 +41,7 @@ pub(super) async fn write_until(replica: &Replica, wanted: u64) -> Result<(), Co
     const FAILED: CommandError = CommandError::fixed("ERR no snapshot could be written, see the node's log");
     let mut asked: Option<(u64, Instant)> = None;
     let mut deadline = Instant::now() + START_TIMEOUT;
+    replica.allow_snapshot_retry();
     while replica.stats().snapshots < wanted && !replica.is_non_hosting() {
         let written = replica.stats().snapshots;
         if replica.is_snapshotting() {
@@ -48,7 +49,8 @@ pub(super) async fn write_until(replica: &Replica, wanted: u64) -> Result<(), Co
         } else if asked.is_none_or(|(then, at)| then != written || at.elapsed() >= RETRY_INTERVAL) {
             asked = Some((written, Instant::now()));
             if !replica.snapshot() {
-                return Err(NO_DISK_SPACE);
+                let has_other_cause = replica.snapshot_failure().is_some_and(|why| !why.contains("No space"));
+                return Err(if has_other_cause { FAILED } else { NO_DISK_SPACE });
             }
         }
         if Instant::now() >= deadline {
@@ -70,6 +72,7 @@ pub(super) async fn save(node: Rc<Node>, connection: Rc<Connection>) {
 
 /// Requests a snapshot of each shard. Returns false if there is not enough disk space.
 fn begin_snapshots(cx: &Cx<'_>) -> bool {
+    cx.node.shards.all().iter().for_each(Replica::allow_snapshot_retry);
     cx.node.shards.all().iter().all(Replica::snapshot)
 }
 

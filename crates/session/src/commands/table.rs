@@ -237,7 +237,7 @@ static RECORDS: &[Record] = &[
     now("lolwut", |cx, args, reply| lolwut::lolwut(cx.redis_version(), args, reply)),
     now("memory|doctor", |cx, _, reply| memory::doctor(cx, reply)).in_multi(InMulti::BeforeApply),
     now("memory|malloc-stats", |cx, _, reply| memory::malloc_stats(cx, reply)).in_multi(InMulti::BeforeApply),
-    now("memory|purge", |_, _, reply| memory::purge(reply)),
+    now("memory|purge", |cx, _, reply| memory::purge(cx, reply)),
     now("memory|stats", |cx, _, reply| memory::stats(cx, reply)).in_multi(InMulti::BeforeApply),
     deferred("migrate", |t| Box::pin(migrate::migrate(t.node, t.connection, t.args))),
     now("module|list", |cx, _, reply| {

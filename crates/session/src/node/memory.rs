@@ -101,6 +101,12 @@ impl Node {
         host_memory(&self.config, self.process.host_memory)
     }
 
+    /// Whether `maxmemory-policy` may evict keys without a TTL.
+    #[must_use]
+    pub fn evicts_any_key(&self) -> bool {
+        matches!(self.config.maxmemory_policy(), EvictionPolicy::Evict { volatile: false, .. })
+    }
+
     /// The memory that is not live data, for each owner.
     #[must_use]
     pub fn memory_by_owner(&self) -> Vec<(&'static str, u64)> {

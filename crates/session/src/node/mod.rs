@@ -5,6 +5,7 @@
 //! | `advertising` | withdraws this node as an advertised replica while it restarts |
 //! | `call` | commands that the node submits to its own replicas |
 //! | `comparison` | compares the contents of the replicas in the background |
+//! | `defrag` | returns freed memory to the system |
 //! | `isolation` | makes clients leave a node that has no quorum |
 //! | `maintenance` | maintenance notifications to clients |
 //! | `memory` | accounting for `maxmemory` and `maxmemory-clients` |
@@ -19,6 +20,7 @@
 pub(crate) mod advertising;
 pub(crate) mod call;
 pub(crate) mod comparison;
+pub(crate) mod defrag;
 pub(crate) mod isolation;
 pub(crate) mod maintenance;
 pub(crate) mod memory;
@@ -104,6 +106,7 @@ pub struct Node {
     /// Notified when a client sends SHUTDOWN.
     pub(crate) shutdown: Notify,
     pub(crate) counters: Counters,
+    pub(crate) defrag: defrag::DefragStats,
     /// The ACL users and the ACL log.
     pub(crate) access: Rc<Access>,
     /// Command statistics.
@@ -144,6 +147,8 @@ pub struct Process {
     pub resident: fn() -> u64,
     /// User and system CPU time in seconds.
     pub cpu: fn() -> (f64, f64),
+    /// `None` if the allocator offers no defragmentation.
+    pub pages: Option<defrag::Pages>,
     /// The allocator's name.
     pub allocator: &'static str,
     /// Called with the log entry that is being applied, and with `None` afterwards.
@@ -191,6 +196,7 @@ impl Default for Process {
             host_memory: None,
             resident: || 0,
             cpu: || (0.0, 0.0),
+            pages: None,
             allocator: "unknown",
             on_entry: |_| (),
             clients_max: usize::MAX,
@@ -319,6 +325,7 @@ impl Node {
             resumed: Notify::new(),
             shutdown: Notify::new(),
             counters: Counters::default(),
+            defrag: Default::default(),
             access,
             stats,
             channels,
@@ -410,10 +417,17 @@ impl Node {
     }
 
     pub(crate) fn open(&self, addr: String, local_addr: String) -> Rc<Connection> {
-        let id = self.new_client_id();
         self.counters.accepted.set(self.counters.accepted.get() + 1);
-        let connection = Connection::new(
-            id,
+        let connection = self.unlisted_connection(addr, local_addr);
+        connection.modes.redirects.set(self.redirects_by_default());
+        self.connections.borrow_mut().insert(connection.id, Rc::downgrade(&connection));
+        connection
+    }
+
+    /// The state of a client that is not among those of this node.
+    pub(crate) fn unlisted_connection(&self, addr: String, local_addr: String) -> Rc<Connection> {
+        Connection::new(
+            self.new_client_id(),
             Peer::new(addr, local_addr),
             Auth::new(self.is_passwordless()),
             self.replica.memory(),
@@ -421,10 +435,7 @@ impl Node {
             self.access.clone(),
             ConnectionMemory::new(self.client_memory.clone()),
             self.tracking.clone(),
-        );
-        connection.modes.redirects.set(self.redirects_by_default());
-        self.connections.borrow_mut().insert(id, Rc::downgrade(&connection));
-        connection
+        )
     }
 
     /// The view of shard 0, with the addresses that this client can use: a TLS client gets TLS ports.

@@ -29,9 +29,9 @@ const IDLE_MS_MAX: u64 = 300_000;
 const START_BITS: u32 = 13;
 const COUNTER_BITS: u32 = 24;
 /// A chunk fits into one frame of a control connection, which also carries heartbeats.
-const CHUNK_BYTES: usize = 128 << 10;
+pub(super) const CHUNK_BYTES: usize = 128 << 10;
 /// A cursor is deleted if another node stops fetching its page for this long.
-const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the memory of expired cursors is freed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `indexer` | keeps the indexes current |
 //! | `first_build` | reports the build after a start to the health checks |
+//! | `forwarding` | passes searches to another node during that build |
 //! | `cut` | finds an instant at which the local replicas may be searched |
 //! | `query` | FT.SEARCH, FT.AGGREGATE, FT.TAGVALS and FT.INFO |
 //! | `scheduler` | runs the queries in slices |
@@ -17,6 +18,7 @@ mod cursors;
 pub(crate) mod cut;
 pub(crate) mod drop_index;
 mod first_build;
+mod forwarding;
 pub(crate) mod indexer;
 pub(crate) mod query;
 mod scheduler;
@@ -52,6 +54,8 @@ pub(crate) struct Search {
     cuts: cut::LockedCuts,
     scheduler: scheduler::Scheduler,
     cursors: cursors::Cursors,
+    forwarded_replies: forwarding::Replies,
+    forwarded: Cell<u64>,
     queries: Cell<u64>,
     timeouts: Cell<u64>,
     refused_while_loading: Cell<u64>,
@@ -70,6 +74,8 @@ impl Search {
             queries: Cell::new(0),
             timeouts: Cell::new(0),
             refused_while_loading: Cell::new(0),
+            forwarded_replies: forwarding::Replies::default(),
+            forwarded: Cell::new(0),
             write_stalls: Cell::new(0),
         }
     }
@@ -81,6 +87,7 @@ pub(crate) fn spawn_tasks(node: &Rc<Node>) {
     spawn_local(cut::run_locked_cuts(node.clone()));
     spawn_local(scheduler::run(node.clone()));
     spawn_local(cursors::run(node.clone()));
+    spawn_local(forwarding::run(node.clone()));
     first_build::report(node.clone());
 }
 
@@ -93,6 +100,8 @@ pub struct SearchCounters {
     pub timeouts: u64,
     /// Queries that have failed with `LOADING`.
     pub refused_while_loading: u64,
+    /// Searches that another node has executed, because this one was building the index.
+    pub forwarded: u64,
     /// Write stalls that have started, whether or not a write arrived during them.
     pub write_stalls: u64,
     /// Queries that are running or queued now.
@@ -120,6 +129,7 @@ impl Node {
             queries: search.queries.get(),
             timeouts: search.timeouts.get(),
             refused_while_loading: search.refused_while_loading.get(),
+            forwarded: search.forwarded.get(),
             write_stalls: search.write_stalls.get(),
             running: search.scheduler.len() as u64,
             cursors: search.cursors.len() as u64,

@@ -15,7 +15,7 @@ use quorate_search::{Held, Index, Output, ReplyOptions, Request, Search, Statist
 
 use super::cut::{Scope, with_cut};
 use super::scheduler::{NO_MEMORY, Pending, submit, timed_step};
-use super::{Encoded, Invocation, cursors};
+use super::{Encoded, Invocation, cursors, forwarding};
 use crate::connection::Connection;
 use crate::node::Node;
 
@@ -138,7 +138,7 @@ impl<'a> Query<'a> {
     }
 }
 
-fn is_loading<T>(result: &Result<T, CommandError>) -> bool {
+pub(super) fn is_loading<T>(result: &Result<T, CommandError>) -> bool {
     result.as_ref().is_err_and(|error| error.text().starts_with("LOADING"))
 }
 
@@ -173,6 +173,16 @@ pub(super) async fn start_at_cut<T: 'static>(
 
 /// Executes a query of a client.
 pub(crate) async fn execute(call: &Rc<Invocation>) -> Result<Encoded, CommandError> {
+    if call.node.cluster.first_index_build().is_some()
+        && let Some(result) = Box::pin(forwarding::forward(call)).await
+    {
+        return result;
+    }
+    execute_here(call).await
+}
+
+/// Executes a query on this node's index.
+pub(super) async fn execute_here(call: &Rc<Invocation>) -> Result<Encoded, CommandError> {
     start_at_cut(call, schedule).await?.result().await
 }
 

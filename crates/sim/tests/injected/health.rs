@@ -89,9 +89,11 @@ pub(crate) fn full_disks(seed: u64) -> Vec<Violation> {
     }
     lab.padding = 20_000;
     let line = lab.connect(leader);
-    let takes = |lab: &mut Lab| {
+    // Compaction would make room for any number of writes to one key.
+    let mut keys = std::iter::once("key".to_owned()).chain((1..).map(|n| format!("key{n}")));
+    let mut takes = |lab: &mut Lab| {
         lab.run_for(20 * MS);
-        lab.write(line, "key")
+        lab.write(line, &keys.next().expect("endless"))
     };
     let written = (0..1000).take_while(|_| takes(&mut lab)).count();
     check(&mut found, (1..1000).contains(&written), || format!("{written} writes fit on a disk for 250"));

@@ -469,6 +469,13 @@ impl SimulationRun {
         }
     }
 
+    /// Keys that were locked for long stay reserved for commands that have timed out, for up to the shortest `write-timeout`.
+    fn wait_for_reservations(&mut self) {
+        let kept = self.cluster.reserved_for();
+        assert!(kept <= SECOND, "keys are kept for {kept:?}");
+        self.cluster.run_for(kept);
+    }
+
     fn verify(&mut self) {
         self.growth.iter().for_each(|growth| growth.finish(&mut self.cluster));
         let has_grown = self.cluster.run_until(|c| c.slots_to_move() == 0, GROWING_MAX);
@@ -504,6 +511,7 @@ impl SimulationRun {
             subscribers.verify(&mut self.cluster);
             users.verify(&mut self.cluster);
         }
+        self.wait_for_reservations();
         if let Some((banks, pipelines)) = &mut self.across {
             banks.iter_mut().for_each(|bank| bank.verify(&mut self.cluster));
             pipelines.verify();
@@ -513,10 +521,7 @@ impl SimulationRun {
             // Some of the final reads count as writes, and a node that was suspended has yet to learn that space is free again.
             self.cluster.run_for(SECOND / 2);
         }
-        // Keys that were locked for long stay reserved for commands that have timed out, for up to the shortest `write-timeout`.
-        let kept = self.cluster.reserved_for();
-        assert!(kept <= SECOND, "keys are kept for {kept:?}");
-        self.cluster.run_for(kept);
+        self.wait_for_reservations();
         let keys = self.workers.keys();
         let values = self.read_everything(&keys);
         verdict::verify(self.workers.ops(), &values, self.cluster.now(), self.faults.lost_second());

@@ -38,7 +38,7 @@ pub(super) const DURABILITY: &[Parameter] = &[
     node("disk-free-min", bytes(0, i64::MAX), "0").doc(
         "Sets the minimum free disk space. Below it, a node reports a warning and transfers leadership. If no majority of the \
          voters has enough space, writes are rejected with `-MISCONF` and not applied, while reads continue. Writes resume \
-         automatically when space is available. 0 means 512 MB, or 10 % of a disk smaller than 5 GB. See [disk \
+         automatically when space is available. 0 means the size of the next snapshot, plus 512 MB or 10 % of a disk smaller than 5 GB. See [disk \
          full](../operations/runbooks/disk-full.md).",
     ),
     cluster("backup-to", Kind::Text, "").doc(
@@ -49,9 +49,16 @@ pub(super) const DURABILITY: &[Parameter] = &[
         "Selects the source of the node's [credentials](../operations/backup-and-restore.md#credentials) for an S3 location in \
          `backup-to`.",
     ),
-    cluster("backup-keep", count(0, 100_000), "14").doc(
-        "Sets the number of backups retained in `backup-to`, each with the log that follows it. A new backup is taken at least once \
-         a day. 0 retains all backups, and 1 is treated as 2.",
+    cluster("backup-window", seconds(1, INT_MAX), "86400").doc(
+        "Sets how far back every moment can be restored from `backup-to`. The location then holds all writes of that time. See \
+         [retention](../operations/backup-and-restore.md#retention).",
+    ),
+    cluster("backup-days", count(0, 100_000), "14").doc(
+        "Sets the number of earlier days for which one base backup is retained in `backup-to`. Days without a base backup do not count.",
+    ),
+    cluster("backup-keep", count(-1, 100_000), "-1").doc(
+        "Retains this number of base backups in `backup-to`, each with the log that follows it, whatever their age. 0 retains all \
+         backups, and 1 is treated as 2. With -1, `backup-window` and `backup-days` decide.",
     ),
     cluster("backup-rate", count(1, 100_000), "64").doc(
         "Sets the maximum rate at which a backup is read, in megabytes per second.",

@@ -23,6 +23,24 @@ pub(super) const MEMORY: &[Parameter] = &[
          may need memory are rejected with `-OOM` and not applied, on every node and also in transactions and scripts. Every node \
          needs this much memory plus `queue-memory-limit`. 0 means no limit.",
     ),
+    node("activedefrag", Kind::Bool, "yes").doc(
+        "Enables [defragmentation](../operations/sizing.md#defragmentation), which returns the memory of deleted values to the system.",
+    ),
+    node("active-defrag-ignore-bytes", bytes(1, i64::MAX), "104857600").doc(
+        "Sets the least resident memory that must be unused for defragmentation to start.",
+    ),
+    node("active-defrag-threshold-lower", count(0, 1000), "10").doc(
+        "Sets the same as a percentage of `used_memory`.",
+    ),
+    node("active-defrag-threshold-upper", count(0, 1000), "100").doc(
+        "Sets the percentage from which defragmentation runs at `active-defrag-cycle-max`.",
+    ),
+    node("active-defrag-cycle-min", count(1, 99), "1").doc(
+        "Sets the percentage of the time that defragmentation takes at `active-defrag-threshold-lower`.",
+    ),
+    node("active-defrag-cycle-max", count(1, 99), "25").doc(
+        "Sets the percentage of the time that defragmentation takes at most.",
+    ),
     node("host-memory", bytes(0, i64::MAX), "0").doc(
         "Sets the memory that this node may use. 0 means the least of the host's memory, the cgroup limit, and 75 % of the limits \
          `RLIMIT_DATA` and `RLIMIT_AS`. The leader derives the default of `request-memory-max` from it. Commands that may need \

@@ -34,7 +34,8 @@ const LAZY: &str = "No effect: large values are always freed incrementally.";
 const SNAPSHOT_FILE: &str = "No effect: snapshots use their own format and checksums.";
 const AOF: &str = "No effect: the write-ahead log is never rewritten, but compacted after snapshots.";
 const REPLICATION: &str = "No effect: nodes replicate through the Raft log. See ARCHITECTURE.md.";
-const DEFRAG: &str = "No effect: there is no active defragmentation, and the allocator reuses its pages.";
+const DEFRAG: &str =
+    "No effect: defragmentation and the release of pages always run in the background, in slices.";
 const EVICTION: &str = "No effect: the leader decides evictions, and every node applies them.";
 const CLUSTER: &str =
     "No effect: Raft decides which nodes serve a slot, and every node serves every channel.";
@@ -71,16 +72,8 @@ pub(super) const REDIS: &[Parameter] = &[
             "Fixed: users are stored in the replicated log, and each ACL SETUSER is durable when it returns. \
              At startup, a Redis configuration file, the environment or `--set` may name a file of initial users.",
         ),
-    no_effect("active-defrag-cycle-max", count(1, 99), "25", DEFRAG),
-    no_effect("active-defrag-cycle-min", count(1, 99), "1", DEFRAG),
-    no_effect("active-defrag-ignore-bytes", bytes(1, i64::MAX), "104857600", DEFRAG),
     no_effect("active-defrag-max-scan-fields", count(1, i64::MAX), "1000", DEFRAG),
-    no_effect("active-defrag-threshold-lower", count(0, 1000), "10", DEFRAG),
-    no_effect("active-defrag-threshold-upper", count(0, 1000), "100", DEFRAG),
     no_effect("active-expire-effort", count(1, 10), "1", EXPIRY),
-    node("activedefrag", Kind::Bool, "no")
-        .fixed("there is no defragmentation, the allocator uses its pages again")
-        .doc("Fixed: there is no active defragmentation, and the allocator reuses its pages."),
     no_effect_bool("activerehashing", "yes", "No effect: hash tables grow incrementally during writes."),
     node("always-show-logo", Kind::Bool, "no")
         .fixed("can't set immutable config: there is no logo")

@@ -18,6 +18,10 @@ pub(super) const STORAGE: &[Parameter] = &[
         "Sets how much the log must grow before the next snapshot is taken. If the last snapshot is larger than this, its size is \
          used instead.",
     ),
+    node("replay-time-max", seconds(0, INT_MAX), "30").doc(
+        "Limits the time that a restart takes to execute the log after the last snapshot again. A snapshot starts once the commands \
+         since the last one have taken half of this time. Loading the snapshot takes further time. 0 disables the limit.",
+    ),
     node("log-keep-size", bytes(0, i64::MAX), "64mb").at_start().doc(
         "Sets how much log is retained when a snapshot allows log compaction, so that a slightly lagging follower does not need a \
          full snapshot.",

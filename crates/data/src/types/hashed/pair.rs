@@ -2,7 +2,7 @@
 
 use std::{fmt, sync::Arc};
 
-use quorate_memory::{Footprint, Visitor};
+use quorate_memory::{Footprint, Mover, Visitor};
 
 /// The maximum combined length that is stored inline.
 const INLINE_LEN_MAX: usize = 21;
@@ -109,6 +109,14 @@ impl Footprint for Pair {
             Repr::Inline { .. } => {}
             Repr::Own { bytes, .. } => bytes.visit(visitor),
             Repr::Shared { bytes, .. } => bytes.visit(visitor),
+        }
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        match &mut self.0 {
+            Repr::Inline { .. } => {}
+            Repr::Own { bytes, .. } => bytes.relocate(mover),
+            Repr::Shared { bytes, .. } => bytes.relocate(mover),
         }
     }
 }

@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::Arc;
 
-use quorate_memory::{Footprint, Visitor, footprint};
+use quorate_memory::{Footprint, Mover, Visitor, footprint};
 
 use super::encoding::{self, ARRAY, HEADER_BYTES, OBJECT, header, offset};
 use super::name_index::NameIndex;
@@ -165,6 +165,13 @@ impl Footprint for Document {
         match &self.0 {
             Stored::Packed(value) => value.visit(visitor),
             Stored::Large(container) => visitor.root(container, 0),
+        }
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        match &mut self.0 {
+            Stored::Packed(value) => value.relocate(mover),
+            Stored::Large(container) => container.relocate(mover),
         }
     }
 }

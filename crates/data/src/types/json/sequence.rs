@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::slice;
 use std::sync::Arc;
 
-use quorate_memory::{Footprint, Visitor, footprint};
+use quorate_memory::{Footprint, Mover, Visitor, footprint};
 
 use super::Node;
 use super::document::{Container, is_large};
@@ -304,6 +304,10 @@ impl Footprint for Sequence {
         }
         visitor.root(&self.root, height);
     }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        self.root.relocate(mover);
+    }
 }
 
 footprint!(Child: body; items, bytes);
@@ -314,6 +318,14 @@ impl Footprint for Body {
             Self::Packed(leaf) => leaf.visit(visitor),
             Self::Large(container) => visitor.root(container, 0),
             Self::Inner(children) => visitor.child(children),
+        }
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        match self {
+            Self::Packed(leaf) => leaf.relocate(mover),
+            Self::Large(container) => container.relocate(mover),
+            Self::Inner(children) => children.relocate(mover),
         }
     }
 }

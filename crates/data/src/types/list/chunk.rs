@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_memory::{Footprint, Visitor, footprint};
+use quorate_memory::{Footprint, Mover, Visitor, footprint};
 
 use super::End;
 
@@ -284,6 +284,13 @@ impl Footprint for Chunk {
         match self {
             Self::Packed(packed) => visitor.root(packed, 0),
             Self::Large(bytes) => bytes.visit(visitor),
+        }
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        match self {
+            Self::Packed(packed) => packed.relocate(mover),
+            Self::Large(bytes) => bytes.relocate(mover),
         }
     }
 }

@@ -6,7 +6,7 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use quorate_memory::{Footprint, Visitor, footprint};
+use quorate_memory::{Footprint, Mover, Visitor, footprint};
 
 use super::{
     End,
@@ -171,6 +171,10 @@ pub(super) fn remove_at_end<T>(deque: &mut VecDeque<T>, end: End) {
 impl Footprint for Long {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         visitor.nodes(&self.segments);
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        self.segments.relocate(mover);
     }
 }
 

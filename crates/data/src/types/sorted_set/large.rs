@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use quorate_memory::{Footprint, Visitor, footprint};
+use quorate_memory::{Footprint, Mover, Visitor, footprint, relocate_all};
 
 use super::ScoredMember;
 use crate::encodings::EncodingRules;
@@ -224,6 +224,10 @@ impl Footprint for Large {
         self.by_rank.visit(visitor);
         visitor.index(&self.by_member);
         self.expirations.visit(visitor);
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        relocate_all!(mover; &mut self.by_rank, &mut self.by_member, &mut self.expirations);
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::{cmp::Ordering, ops::Range};
 
-use quorate_memory::{Footprint, Visitor};
+use quorate_memory::{Footprint, Mover, Visitor};
 use smallvec::SmallVec;
 
 use super::{
@@ -117,5 +117,9 @@ impl ExactSizeIterator for PackedPairs<'_> {}
 impl Footprint for Small {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         self.0.visit(visitor);
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        self.0.relocate(mover);
     }
 }

@@ -4,7 +4,7 @@ mod delta;
 
 use std::sync::Arc;
 
-use quorate_memory::{Footprint, Visitor, footprint};
+use quorate_memory::{Footprint, Mover, Visitor, footprint};
 
 use super::{gaps::Gaps, id::StreamId};
 use crate::tree::{Range, Tree};
@@ -460,4 +460,6 @@ impl Footprint for Pending {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         visitor.alias(&self.owner);
     }
+
+    fn relocate(&mut self, _: &mut Mover) {}
 }

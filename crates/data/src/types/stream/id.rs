@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use quorate_memory::{Footprint, Visitor};
+use quorate_memory::{Footprint, Mover, Visitor};
 
 /// The maximum text length of an ID, in bytes.
 const TEXT_LEN_MAX: usize = 127;
@@ -151,6 +151,8 @@ fn parse_u64(text: &[u8]) -> Option<u64> {
 
 impl Footprint for StreamId {
     fn visit<'a>(&'a self, _: &mut Visitor<'a>) {}
+
+    fn relocate(&mut self, _: &mut Mover) {}
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_memory::{Footprint, Visitor, footprint};
+use quorate_memory::{Footprint, Mover, Visitor, footprint, relocate_all};
 
 use super::StreamId;
 use crate::tree::Tree;
@@ -133,5 +133,9 @@ impl Footprint for IdempotencyIndex {
         self.by_name.visit(visitor);
         visitor.index(&self.by_age);
         visitor.index(&self.by_entry);
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        relocate_all!(mover; &mut self.by_name, &mut self.by_age, &mut self.by_entry);
     }
 }

@@ -10,7 +10,7 @@
 
 use std::sync::Arc;
 
-use quorate_memory::{Footprint, Visitor};
+use quorate_memory::{Footprint, Mover, Visitor};
 
 use super::id::StreamId;
 use crate::listpack::{self, Appender, Element, Text};
@@ -383,5 +383,9 @@ impl Validator<'_> {
 impl Footprint for Node {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         visitor.buffer(&self.pack);
+    }
+
+    fn relocate(&mut self, mover: &mut Mover) {
+        self.pack.relocate(mover);
     }
 }

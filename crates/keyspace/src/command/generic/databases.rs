@@ -15,6 +15,7 @@ use crate::command::types::scan::{Cursor, ScanOptions};
 use crate::command::{Command, KeyScan, lookup};
 use crate::state::keyspace::Keyspace;
 use crate::state::read_views::{ViewDatabase, iter_logs_from};
+use crate::state::removal_charges::COUNT_STEPS_MAX;
 use crate::state::slot::slot;
 use crate::state::slot_set::parse_slot;
 use crate::state::table::Record;
@@ -222,6 +223,7 @@ fn flush(ctx: &mut WriteCtx<'_>, databases: Range<usize>, reply: &mut Reply<'_>)
     }
     let of_slots = if slots.is_some() { keys * LOOKUP_STEPS } else { 0 };
     reply.set_scanned(of_slots + flush_steps(ctx.keyspace, databases.clone()));
+    ctx.keyspace.charge_removal(usize::from(keys > 0), COUNT_STEPS_MAX);
     for db in databases {
         match &slots {
             Some(slots) => ctx.keyspace.flush_slots(db, slots),

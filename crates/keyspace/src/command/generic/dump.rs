@@ -175,7 +175,7 @@ pub(crate) fn restore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(
         false => rdb::restore(payload, &rules, level).map_err(error)?,
     };
     let size = value.size();
-    reply.set_scanned(visit(size, SORT_STEPS));
+    reply.set_scanned(visit(size, 2 * SORT_STEPS));
     ctx.keyspace.charge_bytes(size.memory, size.bytes);
     let expire_at_ms = match ttl {
         0 => None,

@@ -292,7 +292,7 @@ pub(crate) fn estimate(inputs: &Inputs<'_>) -> Charge {
     let pattern_steps = 2 * LOOKUP_STEPS + total_len(inputs.args) / BYTES_PER_STEP;
     let patterns = options.get.len() as u64;
     let comparisons = u64::from(source.elements.max(1).ilog2());
-    let steps = visit(source, SORT_STEPS + pattern_steps)
+    let steps = visit(source, 2 * SORT_STEPS + pattern_steps)
         .saturating_add(source.bytes / BYTES_PER_STEP * (comparisons + patterns))
         .saturating_add(selected.saturating_mul(patterns).saturating_mul(pattern_steps));
     let mut charge = Charge { steps, stored: 0, temporary: source.elements * ELEMENT_BYTES };

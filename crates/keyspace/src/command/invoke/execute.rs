@@ -278,6 +278,7 @@ impl Keyspace {
         };
         let context = if may_block { CallContext::Client } else { CallContext::Transaction };
         if self.reject_unless_admitted(self.caller, command, args, context, reply) {
+            self.budget.add_steps(args.len() as u64);
             return Executed::default();
         }
         self.end_leases_for(command, db, args);

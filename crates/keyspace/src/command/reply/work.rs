@@ -5,7 +5,7 @@
 use super::Reply;
 
 /// One step hashes or writes this many bytes of small elements.
-const REPLY_BYTES_PER_STEP: usize = 4;
+const REPLY_BYTES_PER_STEP: usize = 3;
 
 impl Reply<'_> {
     /// Starts a command whose arguments cost these steps.

@@ -223,6 +223,8 @@ pub(crate) fn run(
     if level.charges_commands {
         let budget = &mut ctx.keyspace.budget;
         budget.add_steps(steps);
+        // The size of the Lua heap differs between nodes, and the interpreter limits it. A loop of calls leaves about a byte for each step.
+        budget.note_temporary(steps.min(run.memory as u64));
         match failure.get() {
             Some(_) if steps >= run.steps => budget.set_exceeded(Exceeded::ScriptSteps),
             Some(Failure { is_out_of_memory: true }) => budget.set_exceeded(Exceeded::ScriptMemory),

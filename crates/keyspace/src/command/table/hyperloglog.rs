@@ -16,7 +16,7 @@ pub(super) static COMMANDS: &[Command] = &[
         -2,
         flags!(WRITE DENYOOM FAST),
         ADD,
-        Cost::ARGUMENTS.per_argument(256, 48),
+        Cost::ARGUMENTS.per_argument(352, 48),
         hyperloglog::pfadd,
     )
     .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])

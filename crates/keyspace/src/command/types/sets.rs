@@ -17,6 +17,7 @@ use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
+use crate::state::removal_charges::MEMBER_STEPS;
 
 type Outcome = Result<(), CommandError>;
 
@@ -180,6 +181,7 @@ pub(crate) fn spop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     set.at(&positions).for_each(|member| reply_member(member, reply));
     if !positions.is_empty() {
         ctx.notify(NotifyFlags::SET, "spop", key);
+        ctx.keyspace.charge_removal(positions.len(), 2 * MEMBER_STEPS);
     }
     remove_at(ctx, key, &positions)
 }

@@ -30,6 +30,7 @@ use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
+use crate::state::removal_charges::MEMBER_STEPS;
 
 type Outcome = Result<(), CommandError>;
 
@@ -282,6 +283,7 @@ pub(crate) fn xadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
             trimmed
         }
     };
+    charge_trimmed(ctx, args.mode, removed);
     note_plan(ctx, args.mode, removed);
     ctx.notify(NotifyFlags::STREAM, "xadd", key);
     if removed > 0 || has_expired {
@@ -301,6 +303,13 @@ fn removable(mode: Option<Mode>, skipped_max: u64, level: &Behaviour) -> Option<
         Mode::KeepRef => None,
         Mode::DelRef => Some(Removable::All),
         Mode::Acked => Some(Removable::Acknowledged { skipped_max }),
+    }
+}
+
+/// Charges the removal of the references to trimmed entries.
+fn charge_trimmed(ctx: &mut WriteCtx<'_>, mode: Option<Mode>, removed: u64) {
+    if mode == Some(Mode::DelRef) {
+        ctx.keyspace.charge_removal(removed as usize, MEMBER_STEPS);
     }
 }
 
@@ -380,6 +389,7 @@ pub(crate) fn xtrim(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if gone > 0 {
         let of_removed = ctx.get_stream(key)?.map_or(0, |stream| removed_steps(stream, mode, gone));
         reply.set_scanned(reply.scanned() + of_removed);
+        charge_trimmed(ctx, mode, gone);
         note_plan(ctx, mode, gone);
         ctx.notify(NotifyFlags::STREAM, "xtrim", key);
     }

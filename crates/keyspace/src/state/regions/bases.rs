@@ -1,7 +1,7 @@
 //! Counts the memory of the large base values in a region's merge states. It is not replicated state.
 //!
 //! The bases of a key share nodes with each other and with the live value, and all of them change. So a key is compared again after each
-//! change. The comparisons get a share of the work of the writes, which lets the count of a large, busy key lag by some entries.
+//! change. The comparisons run between entries, and get a share of the work of the writes. That lets the count of a large, busy key lag by some entries.
 
 #![expect(clippy::disallowed_methods, reason = "the counts are local to the node (R204)")]
 
@@ -57,6 +57,16 @@ impl Bases {
         }
     }
 
+    /// Called after an entry of `entry_bytes`.
+    pub(crate) fn allow_work(&mut self, entry_bytes: usize) {
+        self.debt = self.debt.saturating_sub(WORK_PER_ENTRY + entry_bytes / 8);
+    }
+
+    /// Whether [`Regions::count_bases`] has something to do.
+    pub(crate) fn has_work(&self) -> bool {
+        !self.is_complete || self.debt < DEBT_MAX && !self.changed.is_empty()
+    }
+
     /// Called when a merge state is dropped.
     pub(crate) fn all_changed(&mut self) {
         self.changed.extend(self.counted.iter().map(|(id, (key, _))| (*id, key.clone())));
@@ -70,8 +80,8 @@ impl Bases {
 }
 
 impl Regions {
-    /// Compares the changed keys, after an entry of `entry_bytes`.
-    pub(crate) fn count_bases(&mut self, databases: &[Database], entry_bytes: usize) {
+    /// Compares the changed keys, as far as the entries have allowed.
+    pub(crate) fn count_bases(&mut self, databases: &[Database]) {
         /// A merge changes a large value all over, and comparing it whole would pause clients again and again.
         const MERGE_WORK_MAX: usize = 1 << 16;
         /// Such a partial comparison finds little that is new, so it counts as this much more work.
@@ -87,7 +97,6 @@ impl Regions {
                 .flat_map(|state| state.keys.iter())
                 .for_each(|(hash, history)| bases.note(*hash, history));
         }
-        bases.debt = bases.debt.saturating_sub(WORK_PER_ENTRY + entry_bytes / 8);
         while bases.debt < DEBT_MAX
             && let Some(((hash, db), key)) = bases.next_changed()
         {

@@ -202,6 +202,16 @@ impl KeyHistory {
         self.effects.push(effect);
     }
 
+    /// The memory of the list of effects, which doubles as it grows. This follows from its length, because the real capacity differs
+    /// between nodes.
+    pub(super) fn capacity_bytes(&self) -> u64 {
+        /// The memory of one effect in the list.
+        const SLOT_BYTES: u64 = 48;
+        /// [`EFFECT_BYTES`] covers the growth of a shorter list.
+        const LEN_MIN: usize = 256;
+        self.effects.len().max(LEN_MIN).next_power_of_two() as u64 * SLOT_BYTES
+    }
+
     /// Drops the effects that have the changeset and the time of `next`, if that replaces the whole value and they take `bytes_min`. No
     /// effect of another region can come between them. Returns their memory, or 0 if they stay.
     pub(crate) fn drop_superseded(&mut self, next: &Effect, bytes_min: usize, fold: &mut Fold<'_>) -> u64 {

@@ -52,7 +52,7 @@ use effect::{Effect, Origin};
 use history::{Fold, Histories, KeyHistory, KeyId, Lag};
 use note::PendingNotes;
 use progress::Progress;
-use recorder::{EffectMemory, Recorder};
+use recorder::{Added, EffectMemory, Recorder};
 use run::Stored;
 use table::{Placement, RegionId, Service, TableId};
 
@@ -272,7 +272,7 @@ impl Regions {
     }
 
     /// Appends an effect of this region to the key's history and to the open changeset. With `compacts`, a large changeset loses the
-    /// effects that a new whole value supersedes, so that a script may replace a key any number of times. Returns what that has freed.
+    /// effects that a new whole value supersedes, so that a script may replace a key any number of times.
     pub(crate) fn add_own(
         &mut self,
         id: KeyId<'_>,
@@ -280,29 +280,31 @@ impl Regions {
         at_rest: impl FnOnce() -> Option<Stored>,
         effects: impl IntoIterator<Item = Effect>,
         compacts: bool,
-    ) -> EffectMemory {
+    ) -> Added {
         const COMPACT_BYTES_MIN: usize = 8 << 20;
         /// Compaction reads the whole changeset, so it must free at least this fraction.
         const GAIN_DIVISOR: usize = 256;
         let mut open = std::mem::take(&mut self.core.open);
-        let mut freed = EffectMemory::default();
+        let (mut freed, mut grown_bytes) = (EffectMemory::default(), 0);
         self.change_history(Target::Live, id, rules, at_rest, |history, fold| {
             for effect in effects {
+                let capacity = history.capacity_bytes();
                 if compacts
                     && open.len() > COMPACT_BYTES_MIN
                     && let dropped @ 1.. = history.drop_superseded(&effect, open.len() / GAIN_DIVISOR, fold)
                 {
                     let len = open.len();
                     changeset::remove_effects(&mut open, id.db, id.key, effect.time_ms);
-                    freed.in_histories += dropped;
+                    freed.in_histories += dropped + capacity - history.capacity_bytes();
                     freed.in_changeset += (len - open.len()) as u64;
                 }
                 changeset::put_effect(&mut open, id.db, id.key, &effect);
                 history.push(effect, fold);
+                grown_bytes += history.capacity_bytes().saturating_sub(capacity);
             }
         });
         self.core.open = open;
-        freed
+        Added { freed, grown_bytes }
     }
 
     /// The live histories and the checkpoint. `None` in a removed region that has loaded a snapshot since.

@@ -90,6 +90,14 @@ impl EffectMemory {
     }
 }
 
+/// What adding effects to a history has done to the memory, apart from the effects themselves.
+pub(crate) struct Added {
+    /// The earlier effects that they have superseded.
+    pub(crate) freed: EffectMemory,
+    /// The capacity that its list of effects has gained.
+    pub(crate) grown_bytes: u64,
+}
+
 /// One element of a batch.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Element {

@@ -1,6 +1,6 @@
 //! The records of a segment, in fixed-size pages.
 
-use quorate_memory::prefetch;
+use quorate_memory::{Footprint, Mover, prefetch};
 
 use super::Record;
 
@@ -63,6 +63,17 @@ impl Records {
     pub(super) fn swap_remove(&mut self, slot: u16) -> Record {
         let last = self.pop().expect("there is a record at the slot");
         if usize::from(slot) == self.len() { last } else { std::mem::replace(self.get_mut(slot), last) }
+    }
+
+    pub(super) fn relocate(&mut self, mover: &mut Mover) {
+        mover.vector(&mut self.pages);
+        mover.each(&mut self.pages, |page, mover| {
+            mover.vector(page);
+            mover.each(page, |record, mover| {
+                record.key.relocate(mover);
+                record.value.relocate(mover);
+            });
+        });
     }
 
     /// All records in order.

@@ -177,7 +177,8 @@ impl Consensus {
             node_shared,
             bootstrap_from,
         } = begin;
-        let snapshots = SnapshotStore::open(&env, dir.clone(), log.clone())?;
+        let snapshots =
+            SnapshotStore::open(&env, dir.clone(), log.clone())?.within(node_shared.disk_space.clone());
         // Fail here if a snapshot is missing. openraft would request a new one and wait for ever, because no replica runs yet.
         let snapshot = snapshots.newest_with_log(shard)?;
         let (events, receiver) = EventSender::new(env.memory.clone());
@@ -280,10 +281,11 @@ impl Consensus {
             events,
             probe: probe.clone(),
             snapshot_phase: Arc::default(),
-            cursor_inbox: Default::default(),
+            search_inbox: Default::default(),
             witness_metadata: Arc::default(),
             host_state: Arc::default(),
             digests: Arc::default(),
+            start_progress: Arc::default(),
             snapshots: snapshots.clone(),
             proposer: proposer.clone(),
             freshness,
@@ -331,7 +333,7 @@ impl Consensus {
             is_only_voter: alone,
             probe,
             snapshot_phase: this.snapshot_phase.clone(),
-            cursor_inbox: this.cursor_inbox.clone(),
+            search_inbox: this.search_inbox.clone(),
             witness_metadata: this.witness_metadata.clone(),
             host_state: this.host_state.clone(),
             digests: this.digests.clone(),

@@ -34,7 +34,7 @@ use quorate_log::{Entry, Log, Options, ShardId};
 
 use super::data_directory::{shard_count, snapshots_of};
 use crate::backup;
-use crate::backup::log_archive::Archive;
+use crate::backup::log_archive::{Archive, Name};
 use crate::codec::EntryKind;
 use crate::durable::durable;
 use shards::{ClusterReplay, Outlining, ReplayOutcome};
@@ -236,11 +236,12 @@ fn replay_archive(
     note: &mut dyn FnMut(String),
     outlining: Outlining<'_>,
 ) -> io::Result<ClusterReplay> {
-    let backups = archive.backups(|name| match moment {
+    let precedes = |name: &Name| match moment {
         RecoveryTarget::Newest => true,
         RecoveryTarget::Time(ms) => name.time <= stamp(ms),
         RecoveryTarget::Before(point) => archive.last_in(name, point.shard) < point.entry,
-    });
+    };
+    let backups = archive.backups(precedes);
     // The latest state of a selected base backup needs no log.
     let logs = Some(archive).filter(|_| !archive.is_single_backup() || moment != RecoveryTarget::Newest);
     let (mut why_not, mut unreadable) = (String::new(), None);
@@ -291,6 +292,9 @@ fn replay_archive(
                 ));
             }
         }
+    }
+    if let Some(advice) = archive.describe_daily_backup(precedes) {
+        why_not = format!("{why_not}. {advice}");
     }
     unreadable.map_or_else(|| refused(why_not), |(_, error)| Err(error))
 }

@@ -102,6 +102,8 @@ pub struct Verified {
     pub state: Keyspace,
     /// How many base backups hold exactly the state that the log before them leads to.
     pub compared: usize,
+    /// How many older base backups, whose log has expired, are readable.
+    pub daily: usize,
     /// The intervals that cannot be restored, oldest first.
     pub gaps: Vec<Gap>,
     /// Base backups that are unreadable, or differ from the state that the log leads to.
@@ -118,6 +120,11 @@ pub struct Verified {
 /// If no base backup is readable.
 pub fn verify(archive: Archive) -> io::Result<Verified> {
     let (archive, mut faults) = (Rc::new(archive), Vec::new());
+    let unreadable = archive.daily_backups().iter().filter_map(|name| archive.bases(name).err());
+    let unreadable = Vec::from_iter(unreadable.map(|error| error.to_string()));
+    let daily = archive.daily_backups().len() - unreadable.len();
+    faults.extend(unreadable);
+
     let names = archive.backups(|_| true);
     // `due` maps a shard and an index to the base backups that end there, with their digests. `left` counts each backup's shards that have
     // not been compared yet.
@@ -161,6 +168,7 @@ pub fn verify(archive: Archive) -> io::Result<Verified> {
     Ok(Verified {
         state: shards.merge()?,
         compared,
+        daily,
         gaps,
         faults,
         has_log: archive.has_log(),

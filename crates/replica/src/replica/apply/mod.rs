@@ -368,6 +368,19 @@ impl Inner {
 
     /// Applies one entry and replies to this node's clients in it.
     pub(super) fn apply(&mut self, entry: CommittedEntry) -> io::Result<AfterApply> {
+        let (index, is_batch) = (entry.index, matches!(entry.payload, CommittedPayload::Batch(_)));
+        let began = Instant::now();
+        let after = self.apply_untimed(entry)?;
+
+        let time = began.elapsed() + after.pause;
+        self.growth.add_work(time, if is_batch { self.keyspace.entry_built_bytes() } else { 0 });
+        if self.replay.as_mut().is_some_and(|replay| !replay.applied(index, time)) {
+            self.replay = None;
+        }
+        Ok(after)
+    }
+
+    fn apply_untimed(&mut self, entry: CommittedEntry) -> io::Result<AfterApply> {
         self.stats.entries += 1;
         self.applied_term = entry.term;
         let bytes = match entry.payload {

@@ -9,6 +9,9 @@ use super::history::WriteId;
 use super::hosts::name;
 use super::{MS, Operator};
 
+/// A node stops if its log needs a segment that does not fit.
+const SEGMENT_BYTES: u64 = 1_100_000;
+
 /// A background fault that lasts until the next one is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ShortFault {
@@ -16,6 +19,8 @@ enum ShortFault {
     Isolated,
     /// The host receives, but cannot send.
     Muted,
+    /// Another program takes most of the free disk space.
+    LowOnDisk,
 }
 
 #[derive(Default)]
@@ -68,6 +73,7 @@ impl Operator {
             8 | 9 => self.faults.command = Some(self.send_command(n, "BGSAVE")),
             10 => self.copy_volumes(&self.active()),
             11 => self.copy_volumes(&[n]),
+            12 => self.begin_short_fault(n, ShortFault::LowOnDisk),
             _ => {}
         }
     }
@@ -79,14 +85,25 @@ impl Operator {
         if fault == ShortFault::Paused {
             self.world.pause(self.hosts[n].sim.machine());
         }
+        if fault == ShortFault::LowOnDisk {
+            let room = self.rng.u64(500_000..2_200_000);
+            self.disk(n).set_capacity(Some(self.disk(n).used() + room));
+            self.hosts[n].has_io_error |= room < SEGMENT_BYTES;
+        }
         self.update_links();
     }
 
     fn end_short_fault(&mut self) {
         if let Some((n, _)) = self.faults.current.take() {
             self.world.resume(self.hosts[n].sim.machine());
+            self.disk(n).set_capacity(self.hosts[n].disk_bytes);
             self.update_links();
         }
+    }
+
+    /// Whether another program has taken the space that a start of the node needs.
+    pub(super) fn is_low_on_disk(&self, n: usize) -> bool {
+        self.faults.current == Some((n, ShortFault::LowOnDisk))
     }
 
     /// Ends the background faults, until the next procedure.

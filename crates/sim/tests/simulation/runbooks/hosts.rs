@@ -21,6 +21,8 @@ pub(super) const CLOCK_ERROR_MS_MAX: i64 = 150;
 pub(super) struct Host {
     pub(super) sim: SimHost,
     pub(super) region: &'static str,
+    /// The size of its disk.
+    pub(super) disk_bytes: Option<u64>,
     pub(super) line: CommandLine,
     pub(super) client: Client,
     /// The node ID and the incarnation, once Raft has started.
@@ -69,8 +71,11 @@ impl Operator {
         let sim = SimHost::new(&mut self.world, &name(n), [10, 0, 0, n as u8 + 3].into());
         self.world.step_wall(sim.machine(), self.rng.i64(-CLOCK_ERROR_MS_MAX..CLOCK_ERROR_MS_MAX));
         let config = [&self.config[..], &[("region", region)]].concat();
+        let disk_bytes = self.has_finite_disks.then(|| self.rng.u64(8..32) << 20);
+        self.world.disk(sim.machine()).set_capacity(disk_bytes);
         self.hosts.push(Host {
             sim,
+            disk_bytes,
             region,
             line: CommandLine { config, bootstrap_mode: BootstrapMode::Never, ..CommandLine::default() },
             client: Client::default(),
@@ -166,8 +171,9 @@ impl Operator {
         self.scan_disk(n);
         self.disk(n).clear_faults();
         self.history.interrupt(n);
+        let is_low_on_disk = self.is_low_on_disk(n);
         let host = &mut self.hosts[n];
-        (host.restart_at, host.ships_backups, host.has_io_error) = (None, false, false);
+        (host.restart_at, host.ships_backups, host.has_io_error) = (None, false, is_low_on_disk);
         host.sim.start(&mut self.world, host.line.clone());
     }
 

@@ -81,6 +81,8 @@ struct Operator {
     has_same_members: bool,
     /// The last command got no reply from a running node.
     is_interrupted: bool,
+    /// New hosts get small disks.
+    has_finite_disks: bool,
     faults: Faults,
     history: History,
     backups: Backups,
@@ -117,6 +119,7 @@ impl Operator {
             is_healed: false,
             is_interrupted: false,
             has_same_members: false,
+            has_finite_disks: false,
             faults: Faults::default(),
             history: History::new(has_arbiter),
             events: Vec::new(),
@@ -124,6 +127,7 @@ impl Operator {
     }
 
     fn work(&mut self) {
+        self.has_finite_disks = true;
         let layouts = [(1, 1), (3, 1), (1, 3), (3, 3), (3, 0), (3, 0)];
         let (east, west) = layouts[self.rng.usize(..if self.arbiter.is_some() { 4 } else { 6 })];
         if west == 0 && self.one_in(3) {

@@ -10,6 +10,7 @@ use super::{ALL_MAX, NOT_RETRIED, ONLY_ALL, Outcome, is, queue_of};
 use crate::command::estimates::LOOKUP_STEPS;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
+use crate::state::removal_charges::MEMBER_STEPS;
 
 /// `QJOB PAUSE|RESUME|RETRY|CANCEL|ABORT key id|* [id …]`: replies with the number of changes. RETRY requeues dead-letter jobs.
 pub(crate) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
@@ -68,6 +69,7 @@ pub(crate) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if !meant.iter().filter_map(|number| queue.job(*number)).all(is_allowed) {
         return Err(NOT_RETRIED);
     }
+    ctx.keyspace.charge_removal(meant.len(), MEMBER_STEPS);
     let mut count = 0;
     if !meant.is_empty()
         && let Some(queue) = ctx.modify_queue(key)?

@@ -10,6 +10,7 @@ use quorate_data::types::set::Set;
 use quorate_data::value::Value;
 
 use crate::command::cost::total_len;
+use crate::state::removal_charges::MEMBER_STEPS;
 
 use super::hashes::reply_value;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
@@ -172,6 +173,7 @@ impl MemberType {
 fn apply_expiry(ctx: &mut WriteCtx<'_>, members: &[&[u8]], expiry: Expiry) {
     let (rules, time_ms) = (ctx.rules(), ctx.time_ms());
     let Some(value) = ctx.modify(ctx.arg(1)) else { return };
+    let was_compact = matches!(value.encoding(), "listpack" | "intset");
     for member in members {
         match expiry {
             Expiry::Keep => {}
@@ -180,6 +182,10 @@ fn apply_expiry(ctx: &mut WriteCtx<'_>, members: &[&[u8]], expiry: Expiry) {
             Expiry::At(ms) => _ = value.set_expiry(&rules, member, ms),
         }
     }
+
+    // The first TTL moves all members out of a compact encoding.
+    let moved = if was_compact && value.expirations().is_some() { value.member_count() } else { 0 };
+    ctx.keyspace.charge_removal(moved, MEMBER_STEPS);
 }
 
 /// `HEXPIRE key seconds [NX | XX | GT | LT] FIELDS numfields field [field ...]`

@@ -16,6 +16,7 @@ use crate::command::reply::Reply;
 use crate::state::budget::Charge;
 use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
+use crate::state::removal_charges::MEMBER_STEPS;
 
 /// A range of a sorted set, with its direction and output options.
 struct Selection<'a> {
@@ -230,7 +231,10 @@ pub(super) fn remove_ranks(
     ctx.notify(NotifyFlags::SORTED_SET, event, key);
     if ranks.len() == len {
         ctx.delete(key);
-    } else if let Some(set) = ctx.modify_sorted_set(key)? {
+        return Ok(());
+    }
+    ctx.keyspace.charge_removal(ranks.len(), MEMBER_STEPS);
+    if let Some(set) = ctx.modify_sorted_set(key)? {
         set.remove_range(&rules, ranks);
     }
     Ok(())

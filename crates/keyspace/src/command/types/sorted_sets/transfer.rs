@@ -14,6 +14,7 @@ use crate::command::reply::Reply;
 use crate::command::types::blocking::parse_timeout_seconds;
 use crate::command::types::member_ttl::expiry_after_move;
 use crate::state::blocked_clients::{BlockRequest, BlockedOn};
+use crate::state::removal_charges::MEMBER_STEPS;
 
 /// The members to move.
 struct Choice<'a> {
@@ -129,6 +130,7 @@ fn move_chosen(
         add.extend([score.as_bytes(), member]);
         deadlines.extend(expiry_after_move(ctx, member).map(|ms| (member, ms)));
     }
+    ctx.keyspace.charge_removal(chosen.len(), 2 * MEMBER_STEPS);
     ctx.run_part(&remove);
     ctx.run_part(&add);
     for (member, ms) in deadlines {

@@ -217,5 +217,5 @@ pub(crate) fn help(_: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 /// The work of counting the lag of each group: the entries of one node, and up to half of the nodes.
 fn lag_steps(stream: &Stream) -> u64 {
     let entries_per_node = stream.len() / stream.node_count().max(1);
-    (stream.group_count() * (stream.node_count() / 2 + entries_per_node)) as u64
+    (stream.group_count() * (stream.node_count() + 2 * entries_per_node)) as u64
 }

@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 
 use super::groups::notify_new_consumer;
 use super::{Outcome, error_name, exact_id, integer, reply_entries, reply_entry, reply_id, reply_pairs};
+use crate::command::estimates::LOOKUP_STEPS;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::command::types::blocking;
@@ -378,6 +379,9 @@ fn id_after(id: StreamId) -> StreamId {
     id.next().unwrap_or(StreamId::MAX)
 }
 
+/// The first read with CLAIM indexes the pending entries on each node. Each such read pays a share of that.
+const INDEX_STEPS_MAX: u64 = 2048;
+
 /// Replies to an `XREADGROUP` with the available entries, or null. Creates the consumer in either case.
 pub(crate) fn read_in_group(ctx: &mut WriteCtx<'_>, args: &ReadArgs<'_>, reply: &mut Reply<'_>) -> Outcome {
     let Some(group) = args.group else { return Err(CommandError::SYNTAX) };
@@ -390,7 +394,7 @@ pub(crate) fn read_in_group(ctx: &mut WriteCtx<'_>, args: &ReadArgs<'_>, reply: 
     }
     let (now_ms, mut shares) = (ctx.time_ms(), Vec::new());
     let most = super::claim::deliveries_max(ctx.keyspace.level());
-    let mut looked_up = 0;
+    let (mut looked_up, mut index_steps, mut delivered) = (0, 0, 0);
     let open = reply.open();
     let (mut served, mut budget) = (0, args.budget);
     for (n, (key, &from)) in args.keys.iter().zip(&args.from).enumerate() {
@@ -398,6 +402,8 @@ pub(crate) fn read_in_group(ctx: &mut WriteCtx<'_>, args: &ReadArgs<'_>, reply: 
         if budget != Budget::default() && ctx.keyspace.access_set.is_some() {
             shares.push((n, budget));
         }
+        let claimed_from = group.claim_ms.and_then(|_| stream.group(group.group));
+        index_steps += claimed_from.map_or(0, |found| found.pending_len() as u64).min(INDEX_STEPS_MAX);
         let mut delivery = Delivery::default();
         if args.has_entries(stream, from, now_ms) {
             served += 1;
@@ -408,7 +414,10 @@ pub(crate) fn read_in_group(ctx: &mut WriteCtx<'_>, args: &ReadArgs<'_>, reply: 
             };
         }
         looked_up += delivery.again.len() + delivery.claimed.len();
-        reply.set_scanned(looked_up as u64 * super::claim::ENTRY_LOOKUP_STEPS);
+        delivered += delivery.new.len() as u64;
+        reply.set_scanned(
+            looked_up as u64 * super::claim::ENTRY_LOOKUP_STEPS + index_steps + delivered * LOOKUP_STEPS,
+        );
 
         // Each stream gets its own copy of the name of the consumer.
         let pending = if group.no_ack { 0 } else { delivery.new.len() as u64 };

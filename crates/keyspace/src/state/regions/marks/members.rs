@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use quorate_data::small_bytes::SmallBytes;
 use quorate_data::tree::Tree;
-use quorate_memory::{Footprint, Visitor, footprint};
+use quorate_memory::{Footprint, Mover, Visitor, footprint};
 
 use super::{Group, Mark};
 use crate::state::regions::changeset::{Vector, number_in};
@@ -31,6 +31,8 @@ impl Source {
 
 impl Footprint for Source {
     fn visit<'a>(&'a self, _: &mut Visitor<'a>) {}
+
+    fn relocate(&mut self, _: &mut Mover) {}
 }
 
 /// The names of marks, sorted by another property. An entry can occur more than once.

@@ -9,7 +9,7 @@ mod members;
 use std::ops::Range;
 
 use quorate_data::small_bytes::SmallBytes;
-use quorate_memory::{Footprint, Visitor};
+use quorate_memory::{Footprint, Mover, Visitor};
 use smallvec::SmallVec;
 
 use super::changeset::Vector;
@@ -36,6 +36,8 @@ impl Footprint for Mark {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         self.last.bytes.visit(visitor);
     }
+
+    fn relocate(&mut self, _: &mut Mover) {}
 }
 
 impl Mark {

@@ -1,0 +1,120 @@
+//! Selects the files that expire: by age, by count, or because a directory is short of space.
+//!
+//! The *first* base backup is the one at which the retained log begins. Older base backups that stay are *daily backups*, without a log.
+
+mod removal;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_env::calendar::stamp;
+use quorate_inject::{Bug, is_injected};
+use quorate_replica::backup::log_archive::Name;
+
+use crate::listing::Listing;
+
+/// The log expires in this many steps for each window, so that a restore rarely loses a file that it is about to read.
+const STEPS_PER_WINDOW: u64 = 24;
+/// Neither age nor a lack of space removes these newest base backups. If the newest is damaged, a restore uses the other and the log.
+const BASES_MIN: usize = 2;
+
+/// Which backups are retained.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Policy {
+    #[default]
+    All,
+    /// This many base backups, with their log.
+    Count(usize),
+    /// Every moment of the last `window_ms`, and a base backup for each of `days` earlier days.
+    Age { window_ms: u64, days: usize },
+}
+
+/// What retention removes from a location.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Expiry {
+    /// Base backups, marks and log files.
+    pub(crate) files: Vec<Name>,
+    /// The base backup at which the log then begins.
+    pub(crate) first: Option<Name>,
+    /// The log expires sooner than the policy says, to free space.
+    pub(crate) is_early: bool,
+}
+
+impl Expiry {
+    /// `missing_bytes` is the space that the location needs. Only [`Policy::Age`] shortens its window for that.
+    pub(crate) fn of(listing: &Listing, policy: Policy, now_ms: u64, missing_bytes: u64) -> Self {
+        // Backups are sorted by log position, so a clock that steps back cannot reorder them.
+        let bases: Vec<&Name> = listing.files.keys().filter(|name| name.is_backup()).collect();
+        match policy {
+            Policy::All => Self::default(),
+            Policy::Count(keep) => match bases.len().checked_sub(keep) {
+                Some(first) => Self::before(listing, bases[first], &BTreeSet::new()),
+                None => Self::default(),
+            },
+            Policy::Age { .. } if bases.is_empty() => Self::default(),
+            Policy::Age { window_ms, days } => {
+                let daily = daily_backups(&bases, days);
+                let at = |first: usize| Self::before(listing, bases[first], &daily);
+                let due = first_in_window(listing, &bases, now_ms, window_ms);
+                let sooner = Vec::from_iter(due..bases.len().saturating_sub(BASES_MIN));
+                let first = due + sooner.partition_point(|first| at(*first).bytes(listing) < missing_bytes);
+                Self { is_early: first > due, ..at(first) }
+            }
+        }
+    }
+
+    /// The files before the base backup `first` that it does not need, except the `daily` ones.
+    fn before(listing: &Listing, first: &Name, daily: &BTreeSet<&Name>) -> Self {
+        let mut bounds = BTreeMap::<usize, &Name>::new();
+        for mark in listing.files.keys().filter(|name| name.first.is_none() && name.time <= first.time) {
+            // If two nodes wrote a mark in the same second, the lower position counts.
+            if bounds.get(&mark.shard).is_none_or(|bound| bound.time < mark.time) {
+                bounds.insert(mark.shard, mark);
+            }
+        }
+        bounds.insert(0, first);
+
+        let is_before = |name: &Name, bound: &Name| match name.first {
+            None => name < bound,
+            Some(_) => name.last <= bound.last,
+        };
+        let is_old = |name: &&Name| {
+            bounds.get(&name.shard).is_some_and(|bound| is_before(name, bound)) && !daily.contains(name)
+        };
+        let files = listing.files.keys().filter(is_old).cloned().collect();
+        Self { files, first: Some(first.clone()), is_early: false }
+    }
+
+    fn bytes(&self, listing: &Listing) -> u64 {
+        self.files.iter().map(|name| listing.files[name]).sum()
+    }
+}
+
+/// The position in `bases` of the newest one from which the whole window can be restored.
+fn first_in_window(listing: &Listing, bases: &[&Name], now_ms: u64, window_ms: u64) -> usize {
+    let step_ms = (window_ms / STEPS_PER_WINDOW).max(1);
+    // A name has its time rounded down, so it must be earlier than this.
+    let start = stamp(now_ms.saturating_sub(window_ms) / step_ms * step_ms);
+    let now = stamp(now_ms + window_ms);
+    // A name from the far future was written with a wrong clock, and must not stop expiry.
+    let old = bases.iter().enumerate().take_while(|(_, base)| base.time < start || base.time > now);
+    let usable = old.filter(|(_, base)| base.time < start && listing.files[**base] > 0);
+    let by_age = usable.last().map_or(0, |(at, _)| at + usize::from(is_injected(Bug::BackupsExpireEarly)));
+    let by_age = by_age.min(bases.len().saturating_sub(BASES_MIN));
+
+    // A longer window does not bring back the log that has expired.
+    let expired = listing.log_starts.iter().map(|start| bases.partition_point(|base| *base < start));
+    expired.fold(by_age, usize::max).min(bases.len() - 1)
+}
+
+/// The first base backup of the newest day, and of each of the `days` days before it that have one.
+///
+/// Days without backups do not count, so neither a pause nor a clock that jumps ahead removes these.
+fn daily_backups<'a>(bases: &[&'a Name], days: usize) -> BTreeSet<&'a Name> {
+    const DAY_LEN: usize = "2026-12-18".len();
+    let of_each_day = bases.chunk_by(|a, b| a.time.get(..DAY_LEN) == b.time.get(..DAY_LEN));
+    let count = if days == 0 { 0 } else { days + 1 };
+    of_each_day.rev().take(count).map(|day| day[0]).collect()
+}
+
+#[cfg(test)]
+mod tests;
