@@ -267,10 +267,15 @@ impl SnapshotStore {
         let pinned = self.pinned.lock().expect("not poisoned");
         let is_needed = |path: &Path| pinned.contains_key(path) || durable.as_deref() == Some(path);
         let old = names.iter().map(|name| self.dir.join(name)).filter(|path| !is_needed(path));
-        let ops = Vec::from_iter(old.map(|path| Op::Remove { path }));
-        if !ops.is_empty() {
-            self.env.disk.submit(Queue::Snapshot, ops, Box::new(|_| ()));
+        let mut ops = Vec::from_iter(old.map(|path| Op::Remove { path }));
+        if ops.is_empty() {
+            return;
         }
+        // A file system may free the space only once the removal is durable.
+        if self.disk_space.verdict().drops_older_snapshot {
+            ops.push(Op::SyncDir { path: self.dir.clone() });
+        }
+        self.env.disk.submit(Queue::Snapshot, ops, Box::new(|_| ()));
     }
 
     /// Sets the last index that the standby region has, or `None` if there is no such region.
@@ -584,7 +589,10 @@ impl Writer {
 impl Drop for Writer {
     fn drop(&mut self) {
         if !self.finished {
-            let ops = vec![Op::Close { path: self.tmp.clone() }, Op::Remove { path: self.tmp.to_path_buf() }];
+            let mut ops =
+                vec![Op::Close { path: self.tmp.clone() }, Op::Remove { path: self.tmp.to_path_buf() }];
+            // See `keep_newest`.
+            ops.extend(self.check().is_err().then(|| Op::SyncDir { path: self.dir.clone() }));
             self.env.disk.submit(Queue::Snapshot, ops, Box::new(|_| ()));
         }
     }
