@@ -14,7 +14,7 @@ LAYERS = {
     "cluster": ["config failure_detector placement", "health hot_keys membership monitoring redundancy regions shards timelines upgrade", "disk_space start"],
     "keyspace": ["state", "command", "entry", "psync restore", "lost_writes regions"],
     "replica": [
-        "advice client disk_space durable histogram integrity runtime trace",
+        "advice client disk_space durable histogram integrity runtime start_progress trace",
         "types",
         "clock codec timing",
         "changesets conflict_archive snapshot",

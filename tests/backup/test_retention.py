@@ -56,7 +56,7 @@ def test_the_first_backup_of_a_day_outlives_its_log(make_cluster, tmp_path, sett
     node.call("CONFIG", "SET", "backup-to", place)
     early = moment(node)
     (first,) = bases(place)
-    node.call("CONFIG", "SET", "backup-window", 1)
+    node.call("CONFIG", "SET", "backup-window", 1, "backup-days", 1)
     node.call("FLUSHALL")
 
     def has_expired():

@@ -1,6 +1,8 @@
 """The operator discards a request that crashes or stalls the nodes, and makes every mistake on the way. The runbook has its own test."""
 
+import os
 import shutil
+import subprocess
 import time
 
 import pytest
@@ -405,3 +407,25 @@ def test_a_cross_shard_job_that_stalls_the_node_is_named_and_can_be_removed(make
     node.call("QADD", "jobs", "MSET a 1 b 1 c 1 d 1", "CALL")
     node.call("CONFIG", "SET", "run-cross-shard-jobs", "yes")
     eventually(lambda: node.call("GET", "d") == b"1", "the next job runs")
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(os.geteuid() != 0, reason="a small disk is mounted, which needs root")
+def test_a_discard_does_not_end_without_its_snapshot(make_cluster):
+    cluster = start(make_cluster, CRASHES)
+    (node,) = cluster.nodes
+    node.call("SETRANGE", "large", 5_000_000, "x")
+    request = crash(cluster, ["SET", "bad", FATAL])
+    snapshots = node.folder / "snapshots"
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=1m", "tmpfs", snapshots], check=True)
+    try:
+        restart([node], request)
+        node.dies_with = node.process.wait(60)
+        assert "the snapshot after a discard has failed" in current_run(node)
+
+        subprocess.run(["mount", "-o", "remount,size=64m", snapshots], check=True)
+        restart([node], request)
+        assert_serving(cluster, bad=None)
+        assert node.call("STRLEN", "large") == 5_000_001
+    finally:
+        subprocess.run(["umount", "--lazy", snapshots], check=False)

@@ -24,7 +24,7 @@ pub(crate) enum Policy {
     All,
     /// This many base backups, with their log.
     Count(usize),
-    /// Every moment of the last `window_ms`, and a base backup for each of `days` earlier days.
+    /// Every moment of the last `window_ms`, and a base backup for each of `days` earlier days. At least as many base backups keep their log.
     Age { window_ms: u64, days: usize },
 }
 
@@ -54,7 +54,7 @@ impl Expiry {
             Policy::Age { window_ms, days } => {
                 let daily = daily_backups(&bases, days);
                 let at = |first: usize| Self::before(listing, bases[first], &daily);
-                let due = first_in_window(listing, &bases, now_ms, window_ms);
+                let due = first_in_window(listing, &bases, now_ms, window_ms, days.max(BASES_MIN));
                 let sooner = Vec::from_iter(due..bases.len().saturating_sub(BASES_MIN));
                 let first = due + sooner.partition_point(|first| at(*first).bytes(listing) < missing_bytes);
                 Self { is_early: first > due, ..at(first) }
@@ -89,8 +89,14 @@ impl Expiry {
     }
 }
 
-/// The position in `bases` of the newest one from which the whole window can be restored.
-fn first_in_window(listing: &Listing, bases: &[&Name], now_ms: u64, window_ms: u64) -> usize {
+/// The position in `bases` of the newest one from which the whole window can be restored, and which leaves at least `count_min`.
+fn first_in_window(
+    listing: &Listing,
+    bases: &[&Name],
+    now_ms: u64,
+    window_ms: u64,
+    count_min: usize,
+) -> usize {
     let step_ms = (window_ms / STEPS_PER_WINDOW).max(1);
     // A name has its time rounded down, so it must be earlier than this.
     let start = stamp(now_ms.saturating_sub(window_ms) / step_ms * step_ms);
@@ -99,7 +105,7 @@ fn first_in_window(listing: &Listing, bases: &[&Name], now_ms: u64, window_ms: u
     let old = bases.iter().enumerate().take_while(|(_, base)| base.time < start || base.time > now);
     let usable = old.filter(|(_, base)| base.time < start && listing.files[**base] > 0);
     let by_age = usable.last().map_or(0, |(at, _)| at + usize::from(is_injected(Bug::BackupsExpireEarly)));
-    let by_age = by_age.min(bases.len().saturating_sub(BASES_MIN));
+    let by_age = by_age.min(bases.len().saturating_sub(count_min));
 
     // A longer window does not bring back the log that has expired.
     let expired = listing.log_starts.iter().map(|start| bases.partition_point(|base| *base < start));

@@ -434,6 +434,17 @@ fn a_trim_asks_only_the_groups_that_have_an_entry_pending() {
 }
 
 #[test]
+fn the_number_of_keys_is_not_looked_up_as_a_key() {
+    let mut pair = Pair::new(&[]);
+    let mut steps_of_pop = |before: &str| {
+        pair.run(before);
+        pair.run("ZMPOP 10 a b c d e f g h i j MIN");
+        pair.keyspace().entry_steps()
+    };
+    assert_eq!(steps_of_pop("PING"), steps_of_pop("HSET 10 a 1 b 2 c 3"));
+}
+
+#[test]
 fn the_line_breaks_of_a_value_are_no_elements_for_a_script() {
     let mut pair = Pair::new(&[]);
     pair.run(&format!("SET text {}", "\n".repeat(2 << 20)));

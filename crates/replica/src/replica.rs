@@ -158,6 +158,8 @@ pub struct LiveLimits {
     pub history_bytes_max: usize,
     /// The limit on bytes of log kept for a standby region.
     pub backlog_bytes_max: u64,
+    /// The cluster ships its log to a backup location.
+    pub has_backups: bool,
     /// The limit on the time that a restart takes to replay this shard's log; zero for none.
     pub replay_time_max: Duration,
 }
@@ -383,8 +385,10 @@ impl Replica {
         let mut growth = LogGrowth::default();
         if let Some((meta, file)) = &feed.snapshot {
             tracing::info!(bytes = file.bytes, "loading the snapshot");
-            let (mut progress, began) =
-                (ProgressReporter::new(consensus.clone(), StartPhase::Snapshot, file.bytes), Instant::now());
+            let (mut progress, began) = (
+                ProgressReporter::new(consensus.start_progress.clone(), StartPhase::Snapshot, file.bytes),
+                Instant::now(),
+            );
             let report = |bytes| _ = progress.advance(bytes, began.elapsed());
             keyspace = load_reporting(
                 feed.snapshots.reader(file)?,
@@ -401,8 +405,9 @@ impl Replica {
         let outbox =
             Outbox::new(consensus.identity.node_id(), consensus.identity.start(), options.pending_bytes_max);
         let (answers, answers_rx) = mpsc::unbounded_channel();
+        let last = consensus.log.state(consensus.shard()).last.map_or(0, |(index, _)| index);
         let mut inner = Inner {
-            replay: Replay::after(&consensus, keyspace.index()),
+            replay: Replay::new(consensus.start_progress.clone(), keyspace.index(), last),
             disk_use: DiskUse::new(),
             evictor: Evictor::new(usage_seed(&consensus.identity), options.retained.clone()),
             applied_term: keyspace.term(),

@@ -1,11 +1,13 @@
 //! How far a replica has got with loading its snapshot and replaying its log, for the log, INFO and status.
 
 use std::fmt;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_env::Instant;
 
-use crate::raft::consensus::Consensus;
+/// Where a replica publishes its progress.
+pub(crate) type SharedProgress = Arc<Mutex<Option<StartProgress>>>;
 
 /// How often a long start is reported in the log.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
@@ -63,22 +65,22 @@ impl fmt::Display for StartProgress {
 
 /// Publishes the progress of one phase, until it is dropped.
 pub(crate) struct ProgressReporter {
-    consensus: Consensus,
+    shared: SharedProgress,
     phase: StartPhase,
     total: u64,
     reported: Instant,
 }
 
 impl ProgressReporter {
-    pub(crate) fn new(consensus: Consensus, phase: StartPhase, total: u64) -> Self {
-        Self { consensus, phase, total, reported: Instant::now() }
+    pub(crate) fn new(shared: SharedProgress, phase: StartPhase, total: u64) -> Self {
+        Self { shared, phase, total, reported: Instant::now() }
     }
 
     /// Returns whether the phase continues.
     pub(crate) fn advance(&mut self, done: u64, spent: Duration) -> bool {
         let progress =
             StartProgress { phase: self.phase, done: done.min(self.total), total: self.total, spent };
-        *self.consensus.start_progress.lock().expect("not poisoned") = Some(progress);
+        *self.shared.lock().expect("not poisoned") = Some(progress);
         if self.reported.elapsed() >= REPORT_INTERVAL && spent >= REPORT_INTERVAL {
             self.reported = Instant::now();
             tracing::info!("{progress}");
@@ -89,7 +91,7 @@ impl ProgressReporter {
 
 impl Drop for ProgressReporter {
     fn drop(&mut self) {
-        *self.consensus.start_progress.lock().expect("not poisoned") = None;
+        *self.shared.lock().expect("not poisoned") = None;
     }
 }
 
@@ -101,11 +103,10 @@ pub(crate) struct Replay {
 }
 
 impl Replay {
-    /// `None` if the log has no entry after the index `from`.
-    pub(crate) fn after(consensus: &Consensus, from: u64) -> Option<Self> {
-        let (last, _) = consensus.log.state(consensus.shard()).last.filter(|(last, _)| *last > from)?;
-        let progress = ProgressReporter::new(consensus.clone(), StartPhase::Replay, last - from);
-        Some(Self { from, spent: Duration::ZERO, progress })
+    /// The replay of the entries after `from`, up to `last`. `None` if there are none.
+    pub(crate) fn new(shared: SharedProgress, from: u64, last: u64) -> Option<Self> {
+        let progress = || ProgressReporter::new(shared, StartPhase::Replay, last - from);
+        (last > from).then(|| Self { from, spent: Duration::ZERO, progress: progress() })
     }
 
     /// Records an entry that has taken `time`. Returns whether the replay continues.

@@ -165,6 +165,7 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
                     history_keep: config.history_keep(),
                     history_bytes_max: config.history_memory_max() / logs,
                     backlog_bytes_max: config.region_backlog_max(),
+                    has_backups: !config.backup_to().is_empty(),
                     // One thread replays all logs.
                     replay_time_max: config.replay_time_max() / logs as u32,
                 }

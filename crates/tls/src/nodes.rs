@@ -1,6 +1,6 @@
 //! Certificate verification between nodes.
 //!
-//! The cluster secret authenticates members ([`quorate_replica::Secret`]), and certificates only prevent eavesdropping. Host names in a
+//! The cluster secret authenticates members (`quorate_replica::Secret`), and certificates only prevent eavesdropping. Host names in a
 //! certificate are therefore ignored, since addresses change. An expired certificate is accepted for a grace period, with an error in the
 //! log, so that a failover is not the first sign that nodes can no longer connect (R106).
 

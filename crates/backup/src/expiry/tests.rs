@@ -75,7 +75,7 @@ fn covers_last_day(interval_ms: u64) -> bool {
     while location.now_ms < start_ms + 20 * DAY_MS {
         location.step(interval_ms, DEFAULT, 0);
         is_covered &= location.window().since_ms <= start_ms.max(location.now_ms - DAY_MS);
-        let bases_max = (DAY_MS + HOUR_MS) / interval_ms + 2;
+        let bases_max = ((DAY_MS + HOUR_MS) / interval_ms + 2).max(14);
         assert!(location.listing.files.len() as u64 <= 2 * bases_max + 15, "{interval_ms}");
     }
     assert_eq!(location.days(), 15);
@@ -101,7 +101,7 @@ fn a_wrong_clock_neither_removes_the_daily_backups_nor_stops_expiry() {
     location.now_ms = right_ms;
     (0..40).for_each(|_| drop(location.step(12 * HOUR_MS, DEFAULT, 0)));
     assert_eq!(location.days(), 15);
-    assert!(location.window().since_ms > location.now_ms - 2 * DAY_MS);
+    assert_eq!(location.window().base_backups, 14);
 }
 
 #[test]
@@ -131,5 +131,5 @@ fn without_days_only_the_window_stays() {
 #[test]
 fn a_log_that_expires_early_is_caught() {
     let _bug = quorate_inject::inject(Some(Bug::BackupsExpireEarly));
-    assert!(!covers_last_day(5 * HOUR_MS));
+    assert!(!covers_last_day(17 * 60_000));
 }

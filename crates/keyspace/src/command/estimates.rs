@@ -12,7 +12,7 @@ use quorate_data::value::Value;
 
 use super::cost::{Inputs, total_len};
 use super::types::bitmaps::field::written_bits;
-use super::{BeginSearch, Command, Flags, Group, KeySpec, Props, group_of};
+use super::{BeginSearch, Command, FindKeys, Flags, Group, KeySpec, Props, group_of};
 use crate::state::budget::Charge;
 pub(crate) use crate::state::budget::{BYTES_PER_STEP, SORT_STEPS};
 use crate::state::contents::COPIED_BYTES_MAX;
@@ -329,7 +329,10 @@ pub(crate) fn compact_search_steps(inputs: &Inputs<'_>) -> u64 {
         return 0;
     }
     // Only a declared key has the same value in a speculative execution.
-    if !matches!(inputs.command.keys.first(), Some(KeySpec { begin: BeginSearch::Index(1), .. })) {
+    if !matches!(
+        inputs.command.keys.first(),
+        Some(KeySpec { begin: BeginSearch::Index(1), find: FindKeys::Range { .. }, .. })
+    ) {
         return 0;
     }
 

@@ -45,7 +45,7 @@ use crate::disk_space::{DiskPressure, DiskSpace, DiskVerdict, LocalDiskSpace, Sn
 use crate::identity::Identity;
 use crate::progress::ApplyProgress;
 use crate::snapshot::SnapshotStore;
-use crate::start_progress::StartProgress;
+use crate::start_progress::{SharedProgress, StartProgress};
 use crate::timing::Timing;
 use crate::transport::connection_limit::ConnectionLimiter;
 use crate::transport::messages::{LogDoubts, Probe, SnapshotPhase};
@@ -93,7 +93,7 @@ pub struct Consensus {
     pub(crate) events: EventSender,
     pub(crate) probe: Arc<Mutex<Probe>>,
     pub(crate) snapshot_phase: Arc<Mutex<SnapshotPhase>>,
-    pub(crate) start_progress: Arc<Mutex<Option<StartProgress>>>,
+    pub(crate) start_progress: SharedProgress,
     pub(crate) search_inbox: super::search_calls::SearchInbox,
     pub(crate) witness_metadata: Arc<WitnessMetadata>,
     pub(crate) host_state: Arc<HostState>,

@@ -198,7 +198,14 @@ impl Replica {
         drop(lock);
 
         self.finish_snapshot_in_progress().await;
-        saved.await.map_err(io::Error::other)?.map(|_snapshot| ())
+        // A snapshot that has failed is answered without a position.
+        match saved.await.map_err(io::Error::other)??.meta.last_log_id {
+            Some(_) => Ok(()),
+            None => Err(io::Error::other(format!(
+                "the snapshot after a discard has failed: {}",
+                self.snapshot_failure().unwrap_or_default()
+            ))),
+        }
     }
 
     async fn finish_snapshot_in_progress(&self) {

@@ -1,5 +1,7 @@
 //! Keeps a replica within its disk: estimates the size of the next snapshot, retries one that has failed, and frees space without one.
 
+#![expect(clippy::disallowed_methods, reason = "the sizes decide only about this node's files (R204)")]
+
 use std::io;
 use std::time::Duration;
 
@@ -11,7 +13,7 @@ use crate::disk_space::{DiskPressure, DiskVerdict};
 
 /// How often the replica looks for files that it does not need.
 const CLEANUP_INTERVAL: Duration = Duration::from_millis(250);
-/// By this time after its start, a node knows which log its backups and its standby region need.
+/// By this time after its start, a node knows which log its standby region needs.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
 /// The least and the most delay after a failed snapshot. It doubles, because each attempt loads the disk.
 const RETRY_DELAY: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
@@ -49,7 +51,7 @@ impl Inner {
     /// Called after a snapshot of `bytes` was written or loaded.
     pub(super) fn note_snapshot(&mut self, bytes: u64) {
         self.disk_use.other_bytes = bytes.saturating_sub(self.keyspace.approximate_bytes());
-        self.disk_use.failure = None;
+        (self.disk_use.estimate, self.disk_use.failure) = (bytes, None);
     }
 
     pub(super) fn note_failed_snapshot(&mut self, disk: DiskVerdict, error: &io::Error) {

@@ -198,9 +198,12 @@ impl Replica {
         let log = consensus.log.state(consensus.shard());
         let beyond = |most: u64| inner.growth.purgeable(most, log).unwrap_or(0);
         let most = inner.options.follower_log_max.max(inner.growth.last_snapshot_bytes);
-        let retained = inner.growth.retained.map(|index| inner.growth.before_archived(index));
+        let limits = (inner.options.limits)();
+        // Until it has caught up, a node does not know how far the log is shipped.
+        let retained = inner.growth.retained.or(limits.has_backups.then_some(0));
+        let retained = retained.map(|index| inner.growth.before_archived(index));
         let backups = retained.map_or(u64::MAX, |index| index.max(beyond(most)));
-        let beyond_limit = beyond((inner.options.limits)().backlog_bytes_max);
+        let beyond_limit = beyond(limits.backlog_bytes_max);
         if is_injected(Bug::BacklogPurged) {
             backups
         } else {
@@ -359,7 +362,9 @@ impl Replica {
         inner.stats.installs += 1;
         inner.replay = None;
         if inner.is_witness || inner.non_hosting.is_none() && !keyspace.is_metadata_only() {
-            return self.replace_state(&mut inner, keyspace);
+            self.replace_state(&mut inner, keyspace)?;
+            inner.note_snapshot(file.bytes);
+            return Ok(());
         }
         drop(inner);
         snapshots.keep_newest(1);

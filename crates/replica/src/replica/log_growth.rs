@@ -96,12 +96,13 @@ impl LogGrowth {
             return Some(self.marks[mark].0);
         }
 
-        // The entries before the first mark are from an earlier run, and only their total size is known.
+        // The entries before the first mark are from an earlier run, and only their total size is known. They may differ
+        // in size, so this takes a part of the surplus, and a later call takes more.
         let [purged, last] = [log.purged, log.last].map(|entry| entry.map_or(0, |(index, _)| index));
         let (end, marked_bytes) =
             self.marks.front().map_or((last, 0), |(index, total)| (*index, self.total - total));
         let unmarked_bytes = log.bytes.saturating_sub(marked_bytes).max(1);
-        let surplus = log.bytes.saturating_sub(keep).min(unmarked_bytes);
+        let surplus = log.bytes.saturating_sub(keep).min(unmarked_bytes) / 4;
         let count = u128::from(end.saturating_sub(purged)) * u128::from(surplus) / u128::from(unmarked_bytes);
         (count > 0).then_some(purged + count as u64)
     }
@@ -146,10 +147,10 @@ mod tests {
         };
         let mut growth = LogGrowth::default();
         assert_eq!(growth.purgeable(64 * MB, log(164)), None);
-        assert_eq!(growth.purgeable(64 * MB, log(600)), Some(536));
+        assert_eq!(growth.purgeable(64 * MB, log(600)), Some(209));
 
         (601..=610).for_each(|index| growth.add(index, MB - 64));
-        assert_eq!(growth.purgeable(64 * MB, log(610)), Some(546));
+        assert_eq!(growth.purgeable(64 * MB, log(610)), Some(211));
         assert_eq!(growth.purgeable(4 * MB, log(610)), Some(605));
     }
 }

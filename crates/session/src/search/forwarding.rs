@@ -17,7 +17,7 @@ use tokio::task::spawn_local;
 
 use super::cursors::{CHUNK_BYTES, FETCH_TIMEOUT};
 use super::cut::read_barrier;
-use super::query::{self, Query, is_loading};
+use super::query::{self, Query};
 use super::{Encoded, Invocation};
 use crate::node::Node;
 
@@ -33,6 +33,13 @@ pub(super) struct Replies {
 
 fn is_query(command: Option<SearchCommand>) -> bool {
     matches!(command, Some(SearchCommand::Search | SearchCommand::Aggregate | SearchCommand::TagValues))
+}
+
+/// Whether another node might not have failed.
+fn is_of_node(error: &CommandError) -> bool {
+    ["LOADING", "CLUSTERDOWN", "TRYAGAIN", "OVERLOADED", "OOM"]
+        .iter()
+        .any(|code| error.text().starts_with(code))
 }
 
 impl Node {
@@ -147,7 +154,7 @@ async fn respond(node: &Rc<Node>, request: SearchRequest) -> SearchResponse {
     connection.protocol.set(if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
     let call = Invocation { node: node.clone(), connection, command, args, running_time: Cell::default() };
     match query::execute_here(&Rc::new(call)).await {
-        result if is_loading(&result) => SearchResponse::Unavailable,
+        Err(error) if is_of_node(&error) => SearchResponse::Unavailable,
         Err(error) => SearchResponse::Error(error.text().to_owned()),
         Ok(reply) => keep(node, reply),
     }

@@ -138,7 +138,7 @@ impl<'a> Query<'a> {
     }
 }
 
-pub(super) fn is_loading<T>(result: &Result<T, CommandError>) -> bool {
+fn is_loading<T>(result: &Result<T, CommandError>) -> bool {
     result.as_ref().is_err_and(|error| error.text().starts_with("LOADING"))
 }
 

@@ -54,7 +54,8 @@ pub(super) const DURABILITY: &[Parameter] = &[
          [retention](../operations/backup-and-restore.md#retention).",
     ),
     cluster("backup-days", count(0, 100_000), "14").doc(
-        "Sets the number of earlier days for which one base backup is retained in `backup-to`. Days without a base backup do not count.",
+        "Sets the number of earlier days for which one base backup is retained in `backup-to`. Days without a base backup do not count. \
+         At least this many base backups also keep their log.",
     ),
     cluster("backup-keep", count(-1, 100_000), "-1").doc(
         "Retains this number of base backups in `backup-to`, each with the log that follows it, whatever their age. 0 retains all \
