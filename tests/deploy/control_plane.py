@@ -95,7 +95,7 @@ class ControlPlane:
         kind = "application/merge-patch+json" if method == "PATCH" else "application/json"
         connection = http.client.HTTPSConnection("127.0.0.1", self.port, timeout=PATIENCE, context=self.tls)
         try:
-            connection.request(method, path, body and json.dumps(body), {"Authorization": f"Bearer {self.token}", "Content-Type": kind})
+            connection.request(method, path, None if body is None else json.dumps(body), {"Authorization": f"Bearer {self.token}", "Content-Type": kind})
             reply = connection.getresponse()
             return reply.status, reply.read()
         finally:
@@ -110,7 +110,8 @@ class ControlPlane:
     def create(self, path: str, body: Object) -> Object:
         code, text = self.request("POST", path, body)
         assert code == 201, text
-        return json.loads(text)
+        created: Object = json.loads(text)
+        return created
 
     def run(self, *words: str | Path) -> str:
         """Runs Helm or kubectl against this cluster only, and returns its output."""
@@ -142,13 +143,13 @@ class LiveRelease(Release):
         shutil.copy(self.plane.root / "ca.crt", self.account)
         request = self.plane.create(f"{CORE}/serviceaccounts/default/token", {"spec": {"expirationSeconds": 86400}})
         (self.account / "token").write_text(request["status"]["token"])
-        return self.plane.port
+        return int(self.plane.port)
 
     def close(self) -> None:
         self.is_closed.set()
         self.kubelet.join()
         self.remove_pods()
-        self.plane.run(HELM, "uninstall", "shop", "--ignore-not-found")
+        self.plane.run(str(HELM), "uninstall", "shop", "--ignore-not-found")
         self.plane.request("DELETE", f"{CORE}/secrets/shop")
 
         def is_empty() -> bool:
@@ -208,7 +209,7 @@ class LiveRelease(Release):
         if pod.is_signalled and pod.name in self.serving:
             self.serving.remove(pod.name)
             self.stops.append((pod.name, len(self.serving)))
-        return is_gone
+        return bool(is_gone)
 
     def fetch_volumes(self) -> bool:
         """Returns whether the ConfigMap and the Secret exist."""
@@ -240,10 +241,10 @@ class LiveRelease(Release):
         return eventually(check, what, timeout=PATIENCE, interval=0.2)
 
     def helm(self, verb: str, values: str = "replicas=3", chart: Path = CHART) -> None:
-        self.plane.run(HELM, verb, "shop", chart, "--set", values, *(["--reuse-values"] if verb == "upgrade" else []))
+        self.plane.run(str(HELM), verb, "shop", chart, "--set", values, *(["--reuse-values"] if verb == "upgrade" else []))
 
     def rollback(self) -> None:
-        self.plane.run(HELM, "rollback", "shop")
+        self.plane.run(str(HELM), "rollback", "shop")
 
     def evict(self, name: str) -> int:
         """What `kubectl drain` does with each pod. Returns the HTTP status, which is 429 if the PodDisruptionBudget forbids it."""

@@ -89,3 +89,13 @@ def test_defragmentation_returns_memory_and_changes_no_data(make_cluster, kind):
     eventually(lambda: figure(node, "memory", "mem_fragmentation_bytes") < wasted * 0.6, f"less than {wasted} bytes are wasted", timeout=60)
     assert figure(node, "stats", "active_defrag_hits") > 500
     assert node.call("DEBUG", "DIGEST") == digest
+
+
+@pytest.mark.extended
+def test_defragmentation_reaches_the_jobs_of_a_queue(make_cluster):
+    (node,) = make_cluster(["active-defrag-ignore-bytes=4mb", "active-defrag-cycle-min=25"]).start(1).nodes
+    with node.connect(timeout=60) as connection:
+        connection.pipeline([("QADD", "q", "x" * 600, "DELAY", 0 if n % 8 else 86_400_000) for n in range(80_000)])
+        for _ in range(70):
+            connection.pipeline([("QACK", "q", jobs[0][0]) for jobs in connection.pipeline([("QPOP", "q", 60_000)] * 1000)])
+    eventually(lambda: figure(node, "memory", "mem_fragmentation_bytes") < 25 << 20, "the 60 MB of finished jobs are returned", timeout=60)

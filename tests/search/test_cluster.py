@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from cluster import eventually
-from resp_client import ErrorReply, as_map
+from resp_client import ErrorReply, as_map, encode
 from searching import CREATE, counter, endless_query, found, key, refused, reset, shared_cluster, wait_running
 from test_active_regions import group, merge, order, region  # noqa: F401
 
@@ -246,6 +246,16 @@ def test_a_restarted_node_passes_searches_on_until_it_has_its_index(make_cluster
         refused(connection, "NOPERM", "FT.SEARCH", "i", "*")
     assert counter(node, "forwarded_while_loading") == 3
 
+    def running():
+        return sum(counter(other, "running_queries") for other in cluster.others(node))
+
+    with node.connect() as connection:
+        client = connection.call("CLIENT", "ID")
+        connection.sock.sendall(encode(*endless_query(node), "TIMEOUT", 0))
+        eventually(lambda: running() == 1, "another node runs the search")
+        node.call("CLIENT", "KILL", "ID", client)
+        eventually(lambda: running() == 0, "the search has ended with its client")
+
     node.call("CONFIG", "SET", "search-memory-limit", 0)
     eventually(lambda: counter(node, "indexes_loading") == 0, "the index is built")
-    assert len(found(node)) == 3001 and counter(node, "forwarded_while_loading") == 3
+    assert len(found(node)) == 3002 and counter(node, "forwarded_while_loading") == 3

@@ -191,7 +191,16 @@ impl Schedule {
         let (requests, incoming) = mpsc::unbounded_channel();
         let requested = Arc::default();
         spawn_local(self.clone().update_status(node.clone(), Arc::clone(&requested)));
-        (LocalSource { cluster: self.cluster.clone(), requests, requested }, incoming)
+        (
+            LocalSource {
+                cluster: self.cluster.clone(),
+                config: self.config.clone(),
+                policy: Policy::All,
+                requests,
+                requested,
+            },
+            incoming,
+        )
     }
 
     /// Updates the status and the log retention. Runs on the event loop, so that it continues while a request to the store hangs.
@@ -240,6 +249,7 @@ impl Schedule {
                 sleep(POLL_INTERVAL).await;
                 continue;
             }
+            source.policy = settings.policy;
             let keep_running = || {
                 !requests.is_closed()
                     && self.is_shipping_node()
@@ -287,6 +297,9 @@ impl Schedule {
 struct LocalSource {
     requests: mpsc::UnboundedSender<Request>,
     cluster: Cluster,
+    config: Config,
+    /// The policy of the running shipper.
+    policy: Policy,
     /// The value of [`Source::base_requested_at`], with 0 for `None`.
     requested: Arc<AtomicU64>,
 }
@@ -334,6 +347,10 @@ impl Source for LocalSource {
 
     fn base_requested_at(&self) -> Option<u64> {
         Some(self.requested.load(Ordering::Relaxed)).filter(|index| *index > 0)
+    }
+
+    fn has_current_policy(&self) -> bool {
+        self.cluster.can_serve_reads() && policy_of(&self.config) == self.policy
     }
 
     fn may_stop(&self) -> bool {

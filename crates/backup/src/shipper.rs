@@ -314,10 +314,13 @@ impl<'scope, 'env> Shipper<'scope, 'env> {
             return Ok(None);
         }
         let (saver, cluster, is_cancelled) = (self.saver, self.cluster.clone(), self.is_cancelled);
+        let may_expire = source.has_current_policy();
         self.needs_retention = false;
         let check = async move || {
             let mut listing = Listing::read(&saver.store, Some(&cluster))?;
-            saver.apply_retention(&mut listing, is_cancelled);
+            if may_expire {
+                saver.apply_retention(&mut listing, is_cancelled);
+            }
             Ok(listing)
         };
         let written =

@@ -49,6 +49,10 @@ pub(crate) trait Source {
     fn caught_up_ms(&mut self, _shard: usize) -> u64 {
         0
     }
+    /// Whether the retention policy of the shipper is known to be current. A node that was cut off may have missed a change.
+    fn has_current_policy(&self) -> bool {
+        true
+    }
     /// Returns the next entries after `index` of `term`, possibly none. `None` if the node's log does not continue from there.
     async fn log(&mut self, shard: usize, index: u64, term: u64) -> anyhow::Result<Option<Vec<u8>>>;
 }

@@ -9,7 +9,7 @@ use quorate_replica::{DiskPressure, DiskSpace, DiskVerdict, SnapshotNeed};
 use tokio::sync::oneshot;
 
 use crate::config::Config;
-use crate::failure_detector::Liveness;
+use crate::failure_detector::{Liveness, MemberLiveness};
 use crate::membership::Cluster;
 
 /// How often free space is checked.
@@ -17,6 +17,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The reserve for the log. On a small disk, 10 % of its size is used instead.
 const FREE_MIN: u64 = 512 << 20;
 const NEARLY_FULL: &str = "the disk is nearly full, and the node keeps only the files that it needs. Add space before writes are refused";
+/// A node that is this far behind has missed more than the entries of an election.
+const LAG_ENTRIES_MAX: u64 = 16;
+/// After this time above the reserve, the hysteresis ends.
+const RECOVERY_TIME: Duration = Duration::from_secs(3);
 /// Pressure raises a warning once the measures against it have had this long.
 const WARNING_DELAY: Duration = Duration::from_secs(5);
 
@@ -42,7 +46,12 @@ impl Policy {
     /// `need` is as of the measurement. Snapshots have taken `queued` more bytes since.
     fn judge(self, space: Space, need: SnapshotNeed, queued: u64, was_short: bool) -> DiskVerdict {
         let default_reserve = self.log_reserve(space);
-        let reserve = if self.given == 0 { default_reserve } else { self.given };
+        let reserve = match self.given {
+            0 => default_reserve,
+            1 => 1,
+            // The next segment would take more than a smaller reserve at once.
+            given => given.max(self.segment + self.segment / 4),
+        };
         // The free space falls by a whole segment at once, which must not take the room of the snapshot.
         let unwritten = need.bytes.saturating_sub(need.written) + self.segment.min(need.bytes);
         let least = if self.given == 0 { reserve + unwritten } else { reserve };
@@ -75,7 +84,7 @@ impl Cluster {
     /// Monitors this node's free disk space for as long as the node runs.
     pub async fn watch_disk(self, disk: Arc<dyn Disk>, config: Config) {
         let consensus = self.consensus();
-        let (mut reported, mut relaxed_at) = ((false, false), Instant::now());
+        let (mut reported, mut relaxed_at, mut below_at) = ((false, false), Instant::now(), Instant::now());
         loop {
             let (tx, rx) = oneshot::channel();
             let need = consensus.snapshot_need();
@@ -83,17 +92,28 @@ impl Cluster {
             let space = rx.await.unwrap_or(None);
 
             let policy = Policy { given: config.disk_free_min(), segment: config.segment_size() };
-            let was_short = consensus.disk_space().is_some_and(|room| room.is_short);
+            let before = consensus.disk_space();
+            if before.is_some_and(|room| room.free < room.least) {
+                below_at = Instant::now();
+            }
+            let was_short = before.is_some_and(|room| room.is_short) && below_at.elapsed() < RECOVERY_TIME;
             let queued = consensus.snapshot_need().taken - need.taken;
             let judge = |space| policy.judge(space, need, queued, was_short);
             let mut verdict = space.map(judge).unwrap_or_default();
             let liveness = self.liveness_with(verdict.space);
             let is_full = liveness.is_out_of_space() || self.placed_shard_is_out_of_space(&liveness);
             // While the others have space, this node may stop its log and fall behind. Once writes are rejected cluster-wide, the remaining
-            // entries are small and it must accept them.
-            verdict.refuses_entries &= !is_full;
+            // entries are small and it must accept them, unless it already lags. A majority never does.
+            let newest = liveness.members.values().filter_map(|member| member.applied).max().unwrap_or(0);
+            let lags = |index: u64| index.saturating_add(LAG_ENTRIES_MAX) < newest;
+            verdict.refuses_entries &= !is_full || lags(self.view().last);
             consensus.set_disk_space(verdict);
-            self.set_full(is_full);
+            let may_crash = |member: &MemberLiveness| {
+                !member.is_down
+                    && !member.applied.is_some_and(lags)
+                    && member.disk.is_some_and(|room| room.free < policy.segment)
+            };
+            self.set_full(is_full, !liveness.members.values().any(may_crash));
 
             let is_short = verdict.space.is_some_and(|room| room.is_short);
             if reported != (is_short, is_full) {
@@ -160,7 +180,7 @@ mod tests {
             judge(given, segment, 0, size, SnapshotNeed::default()).space.unwrap().least
         };
         assert_eq!(of(1 << 40, 0, 64 << 20), 512 << 20);
-        assert_eq!((of(1000, 0, 10), of(1000, 0, 200), of(1000, 7, 200)), (100, 200, 7));
+        assert_eq!((of(1000, 0, 10), of(1000, 0, 200), of(1000, 7, 200)), (100, 200, 250));
     }
 
     #[test]

@@ -67,6 +67,7 @@ pub(crate) struct Health {
     skip_drain: Notify,
     /// Too few voters have free disk space.
     is_full: AtomicBool,
+    accepts_deletions: AtomicBool,
 }
 
 const SERVING: u8 = 1;
@@ -242,7 +243,8 @@ impl Cluster {
         self.failure_detector().liveness(&self.view(), self.node_id(), room)
     }
 
-    pub(crate) fn set_full(&self, is_full: bool) {
+    pub(crate) fn set_full(&self, is_full: bool, accepts_deletions: bool) {
+        self.health().accepts_deletions.store(accepts_deletions, Ordering::Relaxed);
         self.health().is_full.store(is_full, Ordering::Relaxed);
     }
 
@@ -250,6 +252,12 @@ impl Cluster {
     #[must_use]
     pub fn is_out_of_space(&self) -> bool {
         self.health().is_full.load(Ordering::Relaxed)
+    }
+
+    /// Whether the logs still have room for commands that delete keys.
+    #[must_use]
+    pub fn accepts_deletions(&self) -> bool {
+        self.health().accepts_deletions.load(Ordering::Relaxed)
     }
 
     /// The reason for [`Cluster::is_out_of_space`]. Clients get this text in the error reply.

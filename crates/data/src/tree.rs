@@ -450,7 +450,7 @@ fn merge_children<E: Clone>(children: &mut Vec<Child<E>>, i: usize) {
     }
 }
 
-impl<E: Footprint> Footprint for Tree<E> {
+impl<E: Footprint + Clone> Footprint for Tree<E> {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         match &self.root {
             Node::Leaf(elements) => visitor.root(elements, 0),
@@ -466,7 +466,7 @@ impl<E: Footprint> Footprint for Tree<E> {
     }
 }
 
-impl<E: Footprint> Footprint for Child<E> {
+impl<E: Footprint + Clone> Footprint for Child<E> {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         visitor.alias(&self.first);
         match &self.node {
@@ -476,10 +476,19 @@ impl<E: Footprint> Footprint for Child<E> {
     }
 
     fn relocate(&mut self, mover: &mut Mover) {
-        match &mut self.node {
-            Node::Leaf(elements) => elements.relocate(mover),
-            Node::Inner(children) => children.relocate(mover),
-        }
+        mover.parts(2, |part, mover| match (part, &mut self.node) {
+            (0, Node::Leaf(elements)) => {
+                // The copy would keep the first element in its place, and with it one page for each leaf.
+                if let Some([first, .., last]) = Arc::get_mut(elements).map(Vec::as_mut_slice) {
+                    self.first = last.clone();
+                    first.relocate(mover);
+                    self.first = first.clone();
+                }
+            }
+            (0, Node::Inner(_)) => self.first.relocate(mover),
+            (_, Node::Leaf(elements)) => elements.relocate(mover),
+            (_, Node::Inner(children)) => children.relocate(mover),
+        });
     }
 }
 

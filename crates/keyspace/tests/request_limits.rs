@@ -445,6 +445,22 @@ fn the_number_of_keys_is_not_looked_up_as_a_key() {
 }
 
 #[test]
+fn a_page_and_an_empty_intersection_pay_for_their_real_work() {
+    let mut pair = Pair::new(&[]);
+    pair.run("EVAL for~i=1,5000~do~redis.call('RPUSH','l',i)~redis.call('ZADD','z',i,i)~for~k=1,8~do~redis.call('SADD','s'..k,k..'.'..i)~end~end 0");
+    for (text, reply, steps_max) in [
+        ("SORT l BY nosort DESC LIMIT 4998 10", r#"["2" "1"]"#, 1000),
+        ("SORT z BY nosort LIMIT 2 2", r#"["3" "4"]"#, 1000),
+        ("SORT z BY nosort LIMIT 6000 2", "[]", 1000),
+        ("SINTERSTORE d s1 s2 s3 s4 s5 s6 s7 s8", "0", 100_000),
+        ("ZINTERSTORE d 2 z s1", "0", 100_000),
+    ] {
+        assert_eq!(pair.run(text).replace(',', ""), reply);
+        assert!(pair.keyspace().entry_steps() < steps_max, "{text}: {}", pair.keyspace().entry_steps());
+    }
+}
+
+#[test]
 fn the_line_breaks_of_a_value_are_no_elements_for_a_script() {
     let mut pair = Pair::new(&[]);
     pair.run(&format!("SET text {}", "\n".repeat(2 << 20)));

@@ -24,7 +24,7 @@ pub struct DiskSpace {
     pub free: u64,
     /// The number of bytes that should stay free.
     pub least: u64,
-    /// Free space is below the minimum, or was and has not yet risen 12.5 % above it.
+    /// Free space is below the minimum, or just was and has not risen 12.5 % above it.
     pub is_short: bool,
 }
 

@@ -33,7 +33,7 @@ impl Shipper<'_, '_> {
             return Ok(false);
         }
 
-        if self.saver.is_full() {
+        if self.saver.is_full() && source.has_current_policy() {
             // The first write would fail before a check could free space.
             self.saver.apply_retention(&mut listing, self.is_cancelled);
         }

@@ -21,7 +21,7 @@ use crate::state::keyspace::Keyspace;
 /// The work of looking up one member or key.
 pub(crate) const LOOKUP_STEPS: u64 = 4;
 /// The work of adding one member to a new set.
-const INSERT_STEPS: u64 = 12;
+pub(crate) const INSERT_STEPS: u64 = 12;
 
 /// The most memory that one step of a JSON path takes.
 pub(crate) const PATH_STEP_BYTES: u64 = 32;
@@ -98,10 +98,19 @@ pub(crate) fn intersection_count(inputs: &Inputs<'_>) -> Charge {
     Charge::of_steps(intersection(&inputs.sources()).1)
 }
 
-/// The work of such a command that its LIMIT has stopped after `tested` members.
-pub(crate) fn partial_intersection(sources: impl Iterator<Item = Size>, tested: usize) -> u64 {
-    let (members, steps) = intersection(&Vec::from_iter(sources));
-    steps.div_ceil(members.elements.max(1)).saturating_mul(tested as u64)
+/// The work that an intersection has really done. The first miss ends the `lookups` of a member, and a LIMIT ends all. It has built a
+/// result of `kept` members, for `kept_steps` each.
+pub(crate) fn intersection_work(
+    sources: impl Iterator<Item = Size>,
+    lookups: usize,
+    kept: usize,
+    kept_steps: u64,
+) -> u64 {
+    let sources = Vec::from_iter(sources);
+    let smallest = sources.iter().copied().min_by_key(|size| size.elements).unwrap_or_default();
+    let member = Size { elements: 1, bytes: smallest.bytes / smallest.elements.max(1), memory: 0 };
+    let slowest = sources.iter().map(|source| self::lookups(member, &[*source])).max().unwrap_or(0);
+    slowest * lookups as u64 + visit(member, kept_steps) * kept as u64
 }
 
 /// SUNION, SUNIONSTORE

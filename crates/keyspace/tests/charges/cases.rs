@@ -117,6 +117,7 @@ const EXPENSIVE: &[&str] = &[
     "SORT list:0 ALPHA LIMIT 0 1",
     "SORT_RO set:0 ALPHA LIMIT 0 1",
     "SORT ones BY short* ALPHA LIMIT 0 1",
+    "SORT zset:0 BY nosort DESC LIMIT 200 10",
     "SORT ones GET short* STORE new",
     "COPY zset:0 new REPLACE",
     "COPY stream:0 new REPLACE",

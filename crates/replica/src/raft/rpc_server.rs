@@ -684,7 +684,15 @@ impl RpcServer {
         };
         transfer.continue_at(start)?;
         while transfer.received().0 < header.bytes {
-            transfer.write(reader.next().await?.ok_or(io::ErrorKind::UnexpectedEof)?).await?;
+            if let Err(error) =
+                transfer.write(reader.next().await?.ok_or(io::ErrorKind::UnexpectedEof)?).await
+            {
+                tracing::warn!("a snapshot cannot be received: {error}");
+                drop(transfer);
+                // The leader sends it again at once.
+                quorate_env::sleep(Duration::from_secs(1)).await;
+                return Err(error);
+            }
         }
         let snapshot = Snapshot { meta: header.meta, snapshot: transfer.finish().await? };
         self.identity.timeline_guard(from.cluster).check()?;

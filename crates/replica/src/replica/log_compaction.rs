@@ -252,7 +252,12 @@ impl Replica {
         if !view.is_leader || view.purged >= inner.growth.purge_requested {
             return;
         }
-        let max = inner.options.follower_log_max.max(inner.growth.last_snapshot_bytes);
+        let max = match consensus.local_disk().verdict() {
+            disk if disk.pressure == DiskPressure::None => {
+                inner.options.follower_log_max.max(inner.growth.last_snapshot_bytes)
+            }
+            disk => disk.log_bytes_max.min(inner.options.follower_log_max),
+        };
         for (id, matched) in
             view.matched.iter().filter(|(_, matched)| **matched < inner.growth.purge_requested)
         {

@@ -55,12 +55,13 @@ impl Inner {
         if is_short || self.is_witness { due.min(SHORT_SNAPSHOT_LOG_BYTES) } else { due }
     }
 
-    /// Whether the disk needs space, and the next snapshot would be much smaller than the last one.
-    fn would_shrink(&self, disk: DiskVerdict) -> bool {
-        let gain = self.growth.last_snapshot_bytes.saturating_sub(self.disk_use.estimate);
+    /// Whether the disk needs space, and the next snapshot is estimated much smaller or larger than the last one. A smaller one frees space,
+    /// and a large estimate may be wrong.
+    fn would_relieve(&self, disk: DiskVerdict) -> bool {
+        let change = self.growth.last_snapshot_bytes.abs_diff(self.disk_use.estimate);
         disk.pressure > DiskPressure::None
             && self.keyspace.version() != self.saved_version
-            && gain > (self.growth.last_snapshot_bytes / 4).max(1 << 20)
+            && change > (self.growth.last_snapshot_bytes / 4).max(1 << 20)
     }
 
     fn replay_urgency(&self) -> Urgency {
@@ -90,7 +91,7 @@ impl Replica {
         let (disk, grown) = (consensus.local_disk().verdict(), inner.growth.total - inner.growth.at_snapshot);
         let due = inner.log_bytes_due(disk);
         let urgency = inner.replay_urgency();
-        let is_due = (grown >= due || urgency > Urgency::None || inner.would_shrink(disk))
+        let is_due = (grown >= due || urgency > Urgency::None || inner.would_relieve(disk))
             && inner.non_hosting.is_none()
             && !(inner.growth.requested && is_injected(Bug::SnapshotRequestedOnce))
             && inner.may_try_snapshot(disk);

@@ -149,7 +149,7 @@ impl Request {
 /// A search that the caller cannot execute, because it is building the index.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum SearchRequest {
-    /// Executes it, and returns the first chunk of its reply.
+    /// Starts it, and continues like a `Fetch` of the first chunk.
     Execute {
         /// The database.
         db: usize,
@@ -160,7 +160,7 @@ pub enum SearchRequest {
         /// The command line.
         args: Vec<Vec<u8>>,
     },
-    /// Returns a further chunk.
+    /// Returns a chunk of the reply, or waits a moment for it. A search that nobody asks for is ended.
     Fetch {
         /// The ID of the reply.
         id: u64,
@@ -174,6 +174,8 @@ pub enum SearchRequest {
 pub enum SearchResponse {
     /// The node has no complete index, or no longer has the reply.
     Unavailable,
+    /// The search with this ID has no reply yet.
+    Running(u64),
     /// The error reply of the search.
     Error(String),
     /// A part of the reply.

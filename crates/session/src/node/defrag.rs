@@ -105,8 +105,11 @@ pub(crate) async fn run(node: Rc<Node>) {
             node.release_pages(pages).await;
             (after_release, passed) = (node.wasted_bytes(), Instant::now());
             // A pass that has recovered much may have missed more.
-            after_pass =
-                if after_release < before / 2 || !node.config.activedefrag() { 0 } else { after_release };
+            after_pass = if after_release < before - before / 4 || !node.config.activedefrag() {
+                0
+            } else {
+                after_release
+            };
         }
     }
 }

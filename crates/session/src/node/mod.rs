@@ -625,6 +625,11 @@ impl Node {
 
     /// The error for writes, if they are currently refused.
     pub(crate) fn refuses_writes(&self) -> Option<CommandError> {
+        self.refuses_write(false)
+    }
+
+    /// The same for one write. `frees_disk` tells whether it only deletes keys.
+    pub(crate) fn refuses_write(&self, frees_disk: bool) -> Option<CommandError> {
         if self.lacks_replicas() {
             return Some(CommandError::NOREPLICAS);
         }
@@ -632,7 +637,9 @@ impl Node {
             return Some(error);
         }
         // MISCONF is Redis's error for a full disk.
-        let is_full = self.cluster.is_out_of_space() && !is_injected(Bug::WritesFillDisks);
+        let is_full = self.cluster.is_out_of_space()
+            && !(frees_disk && self.cluster.accepts_deletions())
+            && !is_injected(Bug::WritesFillDisks);
         is_full.then(|| {
             CommandError::new(format!(
                 "MISCONF the command was not applied: {}",

@@ -31,7 +31,7 @@ const COUNTER_BITS: u32 = 24;
 /// A chunk fits into one frame of a control connection, which also carries heartbeats.
 pub(super) const CHUNK_BYTES: usize = 128 << 10;
 /// A cursor is deleted if another node stops fetching its page for this long.
-pub(super) const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the memory of expired cursors is freed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 

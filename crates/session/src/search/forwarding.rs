@@ -7,28 +7,40 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_env::clock;
+use quorate_env::{Instant, clock};
 use quorate_keyspace::CommandError;
 use quorate_keyspace::command::{SearchCommand, lookup};
 use quorate_replica::{NodeId, SearchRequest, SearchResponse};
 use quorate_resp::Protocol;
 use quorate_search::info::Build;
+use tokio::sync::Notify;
 use tokio::task::spawn_local;
 
-use super::cursors::{CHUNK_BYTES, FETCH_TIMEOUT};
+use super::cursors::CHUNK_BYTES;
 use super::cut::read_barrier;
 use super::query::{self, Query};
+use super::scheduler::CLIENT_GONE;
 use super::{Encoded, Invocation};
 use crate::node::Node;
 
-/// The caller waits this long for a search. It then asks the next node, and at last waits for its own index.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
+/// A request waits this long for the reply of its search.
+const POLL_TIME: Duration = Duration::from_millis(500);
+/// A search is ended, and its reply dropped, if its caller has not asked for this long.
+const ABANDONED_AFTER: Duration = Duration::from_secs(3);
 
-/// The replies of more than one chunk that other nodes are fetching.
+/// A search of another node.
+struct Served {
+    /// `None` while it runs.
+    result: Option<Result<Encoded, CommandError>>,
+    asked: Instant,
+}
+
+/// The searches that this node executes for others.
 #[derive(Default)]
-pub(super) struct Replies {
-    by_id: RefCell<BTreeMap<u64, Encoded>>,
+pub(super) struct Searches {
+    by_id: RefCell<BTreeMap<u64, Served>>,
     last_id: Cell<u64>,
+    ended: Notify,
 }
 
 fn is_query(command: Option<SearchCommand>) -> bool {
@@ -99,17 +111,24 @@ pub(super) async fn forward(call: &Rc<Invocation>) -> Option<Result<Encoded, Com
 
 async fn execute_at(call: &Invocation, peer: NodeId) -> Option<Result<Encoded, CommandError>> {
     let (node, connection) = (&call.node, &call.connection);
-    let ask = |request| node.replica.consensus().call_search(peer, request, SEARCH_TIMEOUT);
+    let ask = |request| {
+        node.replica.consensus().call_search(peer, request, POLL_TIME + node.config.write_timeout())
+    };
     let request = SearchRequest::Execute {
         db: connection.db.get(),
         user: connection.auth.user.get(),
         is_resp3: connection.protocol.get() == Protocol::Resp3,
         args: call.args.clone(),
     };
-    let (id, mut reply, total) = match ask(request).await? {
-        SearchResponse::Unavailable => return None,
-        SearchResponse::Error(text) => return Some(Err(CommandError::new(text))),
-        SearchResponse::Chunk { id, bytes, total } => (id, bytes, total),
+    let mut response = ask(request).await?;
+    let (id, mut reply, total) = loop {
+        response = match response {
+            SearchResponse::Unavailable => return None,
+            SearchResponse::Error(text) => return Some(Err(CommandError::new(text))),
+            SearchResponse::Chunk { id, bytes, total } => break (id, bytes, total),
+            SearchResponse::Running(_) if connection.input.is_closed() => return Some(Err(CLIENT_GONE)),
+            SearchResponse::Running(id) => ask(SearchRequest::Fetch { id, offset: 0 }).await?,
+        };
     };
     if total > node.search_bytes_max() {
         return None;
@@ -137,9 +156,9 @@ pub(super) async fn run(node: Rc<Node>) {
 }
 
 async fn respond(node: &Rc<Node>, request: SearchRequest) -> SearchResponse {
-    let replies = &node.search.forwarded_replies;
+    let searches = &node.search.served;
     let (db, user, is_resp3, args) = match request {
-        SearchRequest::Fetch { id, offset } => return replies.chunk(id, offset),
+        SearchRequest::Fetch { id, offset } => return searches.fetch(id, offset).await,
         SearchRequest::Execute { db, user, is_resp3, args } => (db, user, is_resp3, args),
     };
     let command = args.first().and_then(|name| lookup(name)).filter(|command| is_query(command.search));
@@ -153,41 +172,62 @@ async fn respond(node: &Rc<Node>, request: SearchRequest) -> SearchResponse {
     connection.auth.user.set(user);
     connection.protocol.set(if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
     let call = Invocation { node: node.clone(), connection, command, args, running_time: Cell::default() };
-    match query::execute_here(&Rc::new(call)).await {
-        Err(error) if is_of_node(&error) => SearchResponse::Unavailable,
-        Err(error) => SearchResponse::Error(error.text().to_owned()),
-        Ok(reply) => keep(node, reply),
-    }
-}
 
-/// Returns the first chunk of a reply, and keeps the others for a while.
-fn keep(node: &Rc<Node>, reply: Encoded) -> SearchResponse {
-    let replies = &node.search.forwarded_replies;
-    replies.last_id.update(|id| id + 1);
+    searches.last_id.update(|id| id + 1);
     // A node that has restarted must not answer with a part of another reply.
-    let id = (node.replica.consensus().identity().start() << 40) | replies.last_id.get();
-    replies.by_id.borrow_mut().insert(id, reply);
-    let first = replies.chunk(id, 0);
-    if replies.by_id.borrow().contains_key(&id) {
-        let node = node.clone();
-        spawn_local(async move {
-            clock::sleep(FETCH_TIMEOUT).await;
-            node.search.forwarded_replies.by_id.borrow_mut().remove(&id);
-        });
-    }
-    first
+    let id = (node.replica.consensus().identity().start() << 40) | searches.last_id.get();
+    searches.by_id.borrow_mut().insert(id, Served { result: None, asked: Instant::now() });
+    spawn_local(serve(id, Rc::new(call)));
+    searches.fetch(id, 0).await
 }
 
-impl Replies {
-    /// The last chunk removes the reply.
-    fn chunk(&self, id: u64, offset: usize) -> SearchResponse {
-        let mut replies = self.by_id.borrow_mut();
-        let Some(reply) = replies.get(&id) else { return SearchResponse::Unavailable };
-        let (rest, total) = (reply.bytes.get(offset..).unwrap_or_default(), reply.bytes.len());
-        let bytes = rest[..rest.len().min(CHUNK_BYTES)].to_vec();
-        if rest.len() <= CHUNK_BYTES {
-            replies.remove(&id);
+/// Executes a search and keeps its reply, as long as the caller asks for it.
+async fn serve(id: u64, call: Rc<Invocation>) {
+    let searches = &call.node.search.served;
+    let execute = async {
+        let result = query::execute_here(&call).await;
+        searches.by_id.borrow_mut().entry(id).and_modify(|served| served.result = Some(result));
+        searches.ended.notify_waiters();
+        std::future::pending().await
+    };
+    let is_wanted =
+        || searches.by_id.borrow().get(&id).is_some_and(|served| served.asked.elapsed() < ABANDONED_AFTER);
+    let abandoned = async {
+        while is_wanted() {
+            clock::sleep(POLL_TIME).await;
         }
-        SearchResponse::Chunk { id, bytes, total }
+    };
+    tokio::select! {
+        biased;
+        () = execute => {}
+        () = abandoned => {}
+    }
+    searches.by_id.borrow_mut().remove(&id);
+}
+
+impl Searches {
+    /// The last chunk removes the search.
+    async fn fetch(&self, id: u64, offset: usize) -> SearchResponse {
+        let deadline = Instant::now() + POLL_TIME;
+        let is_running = || self.by_id.borrow().get(&id).is_some_and(|served| served.result.is_none());
+        while is_running() && clock::timeout_at(deadline, self.ended.notified()).await.is_ok() {}
+
+        let mut searches = self.by_id.borrow_mut();
+        let Some(served) = searches.get_mut(&id) else { return SearchResponse::Unavailable };
+        served.asked = Instant::now();
+        let (response, is_last) = match &served.result {
+            None => (SearchResponse::Running(id), false),
+            Some(Err(error)) if is_of_node(error) => (SearchResponse::Unavailable, true),
+            Some(Err(error)) => (SearchResponse::Error(error.text().to_owned()), true),
+            Some(Ok(reply)) => {
+                let rest = reply.bytes.get(offset..).unwrap_or_default();
+                let bytes = rest[..rest.len().min(CHUNK_BYTES)].to_vec();
+                (SearchResponse::Chunk { id, bytes, total: reply.bytes.len() }, rest.len() <= CHUNK_BYTES)
+            }
+        };
+        if is_last {
+            searches.remove(&id);
+        }
+        response
     }
 }

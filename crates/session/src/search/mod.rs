@@ -54,7 +54,7 @@ pub(crate) struct Search {
     cuts: cut::LockedCuts,
     scheduler: scheduler::Scheduler,
     cursors: cursors::Cursors,
-    forwarded_replies: forwarding::Replies,
+    served: forwarding::Searches,
     forwarded: Cell<u64>,
     queries: Cell<u64>,
     timeouts: Cell<u64>,
@@ -74,7 +74,7 @@ impl Search {
             queries: Cell::new(0),
             timeouts: Cell::new(0),
             refused_while_loading: Cell::new(0),
-            forwarded_replies: forwarding::Replies::default(),
+            served: forwarding::Searches::default(),
             forwarded: Cell::new(0),
             write_stalls: Cell::new(0),
         }

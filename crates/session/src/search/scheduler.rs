@@ -28,7 +28,7 @@ const SMALL_QUERY_BYTES: usize = 128 << 10;
 /// A client that has closed its sending side may still read, so its query may run for this long.
 const HALF_CLOSED_TIME: Duration = Duration::from_millis(500);
 
-const CLIENT_GONE: CommandError =
+pub(super) const CLIENT_GONE: CommandError =
     CommandError::fixed("ERR the query was ended, because its client has closed the connection");
 const BEHIND: CommandError = CommandError::fixed("LOADING the index is far behind the writes on this node");
 pub(super) const NO_MEMORY: CommandError = CommandError::fixed(

@@ -89,6 +89,10 @@ fn growing_data(seed: u64) -> Vec<Violation> {
     host.check((60..300).contains(&keys), &format!("{keys} keys of 100 kB were accepted"));
     let is_saved = host.succeeds(&[b"SAVE"]);
     host.check(is_saved, "writes were refused too late for a snapshot");
+
+    let is_deleted = (0..keys / 2).all(|key| host.succeeds(&[b"DEL", key.to_string().as_bytes()]));
+    let has_resumed = is_deleted && host.accepts_write(0);
+    host.check(has_resumed, "deleting half of the keys does not free the disk");
     host.found
 }
 
@@ -104,6 +108,30 @@ fn sudden_shortage(seed: u64) -> Vec<Violation> {
     let has_resumed = host.accepts_write(0);
     host.check(has_resumed, "writes do not resume");
     host.found
+}
+
+/// A short command overwrites a value that is much larger in memory than in a snapshot. The estimate grows, and a snapshot corrects it.
+#[test]
+fn a_wrong_estimate_does_not_refuse_writes_for_good() {
+    let mut host = Host::new(0, Settings::default());
+    host.disk.set_capacity(Some(12 * MB));
+    assert!(host.succeeds(&[b"EVAL", b"for i = 1, 20000 do redis.call('ZADD', 'z', i, i) end", b"0"]));
+    for key in 0..8 {
+        host.succeeds(&[b"ZUNIONSTORE", key.to_string().as_bytes(), b"1", b"z"]);
+    }
+    host.c.run_for(SECOND);
+    assert!(host.accepts_write(0));
+}
+
+#[test]
+fn writes_resume_after_a_passing_shortage() {
+    let mut host = Host::new(0, Settings::default().with("disk-free-min", "20mb"));
+    assert!(host.write(0));
+    for (free, accepts) in [(19, false), (21, true)] {
+        host.disk.set_capacity(Some(host.disk.used() + free * MB));
+        host.c.run_for(SECOND);
+        assert_eq!(host.accepts_write(0), accepts, "{free} MB free");
+    }
 }
 
 /// The bug that each scenario is for.

@@ -5,8 +5,8 @@
 use super::{Member, Set, View};
 use crate::encodings::EncodingRules;
 
-/// Calls `take` for each member of the intersection, until it returns false. Returns how many members it has tested. There must be at
-/// least one set.
+/// Calls `take` for each member of the intersection, until it returns false. Returns how many members it has visited or looked
+/// up. There must be at least one set.
 pub fn intersection<'a>(
     rules: &EncodingRules,
     sets: &mut [&'a Set],
@@ -14,27 +14,29 @@ pub fn intersection<'a>(
 ) -> usize {
     sets.sort_by_key(|set| set.len());
     let [first, others @ ..] = sets else { return 0 };
-    for (position, member) in first.iter().enumerate() {
-        let in_all = others.iter().all(|set| std::ptr::eq(*set, *first) || set.has(rules, member));
-        if in_all && !take(member) {
-            return position + 1;
+    let mut lookups = 0;
+    for member in first.iter() {
+        let missing = others.iter().position(|set| !std::ptr::eq(*set, *first) && !set.has(rules, member));
+        lookups += 1 + missing.map_or(others.len(), |at| at + 1);
+        if missing.is_none() && !take(member) {
+            break;
         }
     }
-    first.len()
+    lookups
 }
 
 impl Set {
-    /// The intersection of at least one set, as SINTERSTORE stores it.
-    pub fn intersection(rules: &EncodingRules, sets: &mut [&Self]) -> Self {
+    /// The intersection of at least one set, as SINTERSTORE stores it, and the lookups that it has taken.
+    pub fn intersection(rules: &EncodingRules, sets: &mut [&Self]) -> (Self, usize) {
         let smallest = sets.iter().min_by_key(|set| set.len());
         let of_ints = smallest.is_some_and(|set| matches!(set.view(), View::Ints(_)));
         let mut result = if of_ints { Self::default() } else { Self::packed() };
-        intersection(rules, sets, |member| {
+        let lookups = intersection(rules, sets, |member| {
             result.put(rules, member);
             true
         });
         result.try_make_ints(rules);
-        result
+        (result, lookups)
     }
 }
 

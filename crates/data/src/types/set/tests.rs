@@ -209,7 +209,7 @@ proptest! {
         let refs: Vec<&Set> = sets.iter().collect();
         let in_all = |member: &&Vec<u8>| contents.iter().all(|set| set.contains(*member));
         let expected: BTreeSet<Vec<u8>> = contents[0].iter().filter(in_all).cloned().collect();
-        let both = Set::intersection(&rules, &mut refs.clone());
+        let (both, _) = Set::intersection(&rules, &mut refs.clone());
         prop_assert_eq!(sorted(&both), expected.clone());
         // A result that contains only integers is an intset.
         if both.len() <= ints && expected.iter().all(|member| parse_i64(member).is_some()) {

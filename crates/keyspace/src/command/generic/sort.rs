@@ -4,11 +4,12 @@ mod pattern;
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
+use std::ops::Range;
 
 use quorate_data::encodings::EncodingRules;
 use quorate_data::error::CommandError;
 use quorate_data::number::{parse_f64, parse_i64};
-use quorate_data::size::LIST_ELEMENT_BYTES;
+use quorate_data::size::{LIST_ELEMENT_BYTES, Size};
 use quorate_data::types::list::List;
 use quorate_data::value::Value;
 
@@ -126,6 +127,9 @@ fn sorted<'v>(
     options: &mut Options<'_>,
 ) -> Result<Vec<Bytes<'v>>, CommandError> {
     let value = (view.get)(key);
+    if let Some(page) = unsorted_page(value, options) {
+        return Ok(page);
+    }
     let mut elements = elements_of(value)?;
     let is_set = matches!(value, Some(Value::Set(_)));
     if options.unsorted && is_set && (options.store.is_some() || view.in_script) {
@@ -134,14 +138,46 @@ fn sorted<'v>(
     }
     if !options.unsorted {
         elements = sort(view, elements, options)?;
-    } else if options.descending && !is_set {
-        elements.reverse();
     }
-    let start = usize::try_from(options.offset).unwrap_or(0).min(elements.len());
-    let count = usize::try_from(options.count).unwrap_or(usize::MAX).min(elements.len() - start);
-    elements.truncate(start + count);
-    elements.drain(..start);
+    let page = options.page(elements.len());
+    elements.truncate(page.end);
+    elements.drain(..page.start);
     Ok(elements)
+}
+
+impl Options<'_> {
+    /// The positions that LIMIT selects from `len` elements.
+    fn page(&self, len: usize) -> Range<usize> {
+        let start = usize::try_from(self.offset).unwrap_or(0).min(len);
+        start..start + usize::try_from(self.count).unwrap_or(usize::MAX).min(len - start)
+    }
+
+    /// Whether the result is a range of the value in its own order.
+    fn is_range_of(&self, value: Option<&Value>) -> bool {
+        self.unsorted && matches!(value, Some(Value::List(_) | Value::SortedSet(_)))
+    }
+}
+
+/// Reads such a range without the other elements.
+fn unsorted_page<'v>(value: Option<&'v Value>, options: &Options<'_>) -> Option<Vec<Bytes<'v>>> {
+    let range = |len: usize| match options.page(len) {
+        page if options.descending => len - page.end..len - page.start,
+        page => page,
+    };
+    let mut page: Vec<Bytes<'v>> = match value.filter(|_| options.is_range_of(value))? {
+        Value::List(list) => {
+            let range = range(list.len());
+            list.iter_from(range.start).take(range.len()).map(Cow::Borrowed).collect()
+        }
+        Value::SortedSet(set) => {
+            set.range(range(set.len()), false).map(|(member, _)| Cow::Borrowed(member)).collect()
+        }
+        _ => return None,
+    };
+    if options.descending {
+        page.reverse();
+    }
+    Some(page)
 }
 
 fn sort<'v>(
@@ -285,7 +321,12 @@ pub(crate) fn estimate(inputs: &Inputs<'_>) -> Charge {
         return Charge::default();
     };
     let key = inputs.args[1];
-    let source = inputs.size(key);
+    let mut source = inputs.size(key);
+    // What STORE builds is estimated from all elements.
+    if options.store.is_none() && options.is_range_of(inputs.get(key)) {
+        let elements = options.page(source.elements as usize).len() as u64;
+        source = Size { elements, bytes: source.bytes / source.elements.max(1) * elements, memory: 0 };
+    }
     let selected = u64::try_from(options.count).map_or(source.elements, |count| count.min(source.elements));
 
     // Each lookup of a pattern copies and hashes the element and the pattern.

@@ -67,6 +67,8 @@ bitflags! {
         const NOT_PIPELINED = 1 << 28;
         /// It takes the write path, but its reply may be as large as that of any read.
         const LARGE_REPLY = 1 << 29;
+        /// It only deletes keys, so it is accepted while other writes are refused for lack of disk space.
+        const FREES_DISK = 1 << 30;
         /// It runs before the node has caught up, and on a witness.
         const WHILE_LOADING = 1 << 30;
         /// Like `WHILE_LOADING`, for the forms that only report.

@@ -124,7 +124,7 @@ pub(super) static COMMANDS: &[Command] = &[
         ]),
     write(GENERIC, "del", -2, flags!(WRITE), DELETE, Cost::REMOVAL, keys::del)
         .keys(&[range(1, -1, 1, key_flags!(RM DELETE))])
-        .props(props!(OWN_KEYS_ONLY))
+        .props(props!(OWN_KEYS_ONLY FREES_DISK))
         .complexity("O(N) in the number of keys")
         .summary("Removes keys.")
         .tips(&["request_policy:multi_shard", "response_policy:agg_sum"])
@@ -336,7 +336,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .arguments(&[key("key", 0)]),
     write(GENERIC, "unlink", -2, flags!(WRITE FAST), DELETE, Cost::REMOVAL, keys::del)
         .keys(&[range(1, -1, 1, key_flags!(RM DELETE))])
-        .props(props!(OWN_KEYS_ONLY))
+        .props(props!(OWN_KEYS_ONLY FREES_DISK))
         .since("4.0.0")
         .complexity("O(1) for each key")
         .summary("Removes keys; large values are freed in the background.")

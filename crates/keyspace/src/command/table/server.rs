@@ -68,7 +68,7 @@ pub(super) static COMMANDS: &[Command] = &[
         databases::flushall,
     )
     .categories(categories!(KEYSPACE DANGEROUS))
-    .props(props!(ALL_KEYS NEEDS_USER AUDITED))
+    .props(props!(ALL_KEYS NEEDS_USER AUDITED FREES_DISK))
     .summary("Removes all keys of all databases.")
     .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
     .arguments(FLUSH_OPTIONS)
@@ -83,7 +83,7 @@ pub(super) static COMMANDS: &[Command] = &[
         databases::flushdb,
     )
     .categories(categories!(KEYSPACE DANGEROUS))
-    .props(props!(ALL_KEYS NEEDS_USER AUDITED))
+    .props(props!(ALL_KEYS NEEDS_USER AUDITED FREES_DISK))
     .summary("Removes all keys of the database.")
     .tips(&["request_policy:all_shards", "response_policy:all_succeeded"])
     .arguments(FLUSH_OPTIONS)

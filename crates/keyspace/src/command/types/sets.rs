@@ -12,7 +12,7 @@ use quorate_data::value::Value;
 use super::member_ttl::expiry_after_move;
 use super::random_members::{Count, Picks};
 use super::scan::{self, Cursor, ScanOptions};
-use crate::command::estimates::partial_intersection;
+use crate::command::estimates::{INSERT_STEPS, intersection_work};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::state::events::NotifyFlags;
@@ -265,10 +265,12 @@ pub(crate) fn sinter(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let sets = sets_of!(ctx, ctx.args[1..])?;
     let mut found = Vec::new();
     if let Some(mut sets) = all_exist(&sets) {
-        intersection(&ctx.rules(), &mut sets, |member| {
+        let lookups = intersection(&ctx.rules(), &mut sets, |member| {
             found.push(member);
             true
         });
+        let sizes = ctx.args[1..].iter().filter_map(|key| ctx.peek(key)).map(Value::size);
+        reply.set_scanned(intersection_work(sizes, lookups, 0, 0));
     }
     reply.set(found.len());
     found.into_iter().for_each(|member| reply_member(member, reply));
@@ -296,12 +298,12 @@ pub(crate) fn sintercard(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let sets = sets_of!(ctx, keys)?;
     let mut found = 0;
     if let Some(mut sets) = all_exist(&sets) {
-        let tested = intersection(&ctx.rules(), &mut sets, |_| {
+        let lookups = intersection(&ctx.rules(), &mut sets, |_| {
             found += 1;
             found != limit
         });
         let sizes = keys.iter().filter_map(|key| ctx.peek(key)).map(Value::size);
-        reply.set_scanned(partial_intersection(sizes, tested));
+        reply.set_scanned(intersection_work(sizes, lookups, 0, 0));
     }
     reply.int(found);
     Ok(())
@@ -311,7 +313,10 @@ pub(crate) fn sintercard(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 pub(crate) fn sinterstore(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let rules = ctx.rules();
     let sets = sets_of!(ctx, ctx.args[2..])?;
-    let result = all_exist(&sets).map_or_else(Set::default, |mut sets| Set::intersection(&rules, &mut sets));
+    let (result, lookups) =
+        all_exist(&sets).map(|mut sets| Set::intersection(&rules, &mut sets)).unwrap_or_default();
+    let sizes = ctx.args[2..].iter().filter_map(|key| ctx.peek(key)).map(Value::size);
+    reply.set_scanned(intersection_work(sizes, lookups, result.len(), INSERT_STEPS));
     store(ctx, "sinterstore", result, reply);
     Ok(())
 }

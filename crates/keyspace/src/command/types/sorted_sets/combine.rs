@@ -12,7 +12,7 @@ use quorate_data::value::Value;
 use super::range::store;
 use super::source::Source;
 use super::{Outcome, reply_pairs};
-use crate::command::estimates::partial_intersection;
+use crate::command::estimates::{SORT_STEPS, intersection_work};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 
@@ -159,6 +159,21 @@ impl<'a> Combination<'a> {
         }
     }
 
+    /// An intersection pays for sorting only the members that it has `kept`. `args` start with the keys.
+    fn report_work<'v>(
+        &self,
+        args: &[&[u8]],
+        peek: impl Fn(&[u8]) -> Option<&'v Value>,
+        kept: usize,
+        reply: &mut Reply<'_>,
+    ) {
+        if matches!(self.operation, Operation::Intersection) {
+            let sizes = args[..self.inputs.len()].iter().filter_map(|key| peek(key)).map(Value::size);
+            let lookups = self.inputs[0].source.len() * self.inputs.len();
+            reply.set_scanned(intersection_work(sizes, lookups, kept, SORT_STEPS));
+        }
+    }
+
     fn union(&self) -> Vec<Member<'a>> {
         let mut all: Vec<Member<'_>> = Vec::with_capacity(self.inputs.iter().map(|i| i.source.len()).sum());
         for Input { source, weight } in &self.inputs {
@@ -210,6 +225,7 @@ fn reply_combination(
     let combination =
         Combination::parse(command, operation, Kind::Reply, &ctx.args[1..], get, ctx.keyspace.level())?;
     let mut members = combination.members(&ctx.rules());
+    combination.report_work(&ctx.args[2..], |key| ctx.peek(key), members.len(), reply);
     members.sort_unstable_by(|a, b| compare((a.1, &a.0), (b.1, &b.0)));
     reply_pairs(reply, members.iter().map(|(member, score)| (&**member, *score)), combination.with_scores);
     Ok(())
@@ -225,6 +241,7 @@ fn store_combination(
     let combination =
         Combination::parse(command, operation, Kind::Store, &ctx.args[2..], get, ctx.keyspace.level())?;
     let members = combination.members(&ctx.rules());
+    combination.report_work(&ctx.args[3..], |key| ctx.peek(key), members.len(), reply);
     let all = members.iter().map(|(member, score)| ScoredMember::from((&**member, *score))).collect();
     store(ctx, reply, command, ctx.arg(1), all);
     Ok(())
@@ -277,9 +294,7 @@ pub(crate) fn zintercard(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
         .count(combination.intersection(&ctx.rules()).inspect(|_| tested += 1).flatten().take(limit).count());
 
     let keys = &args[1..=combination.inputs.len()];
-    reply.set_scanned(partial_intersection(
-        keys.iter().filter_map(|key| ctx.peek(key)).map(Value::size),
-        tested,
-    ));
+    let sizes = keys.iter().filter_map(|key| ctx.peek(key)).map(Value::size);
+    reply.set_scanned(intersection_work(sizes, tested * keys.len(), 0, 0));
     Ok(())
 }
