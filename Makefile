@@ -55,7 +55,7 @@ QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate
 .PHONY: demo cluster build optimized dist tuning check test test-extended test-all programs test-programs lint style workflows clippy doc deny advisories \
 	quick unit unit-extended e2e e2e-extended sharded sharded-shared sharded-separate release-e2e failover small transfer upgrade upgrades golden bench \
 	tools extended-tools bytecode \
-	simulator sim operator soak storms few-seeds operator-groups operator-seeds operator-bugs instructions fuzzers fuzz coverage
+	simulator sim operator soak storms few-seeds operator-groups operator-seeds operator-bugs instructions ageing fuzzers fuzz coverage
 
 demo: ## start a cluster, kill its leader under load, and check that no write was lost
 	@./tests/prerequisites build
@@ -185,6 +185,9 @@ instructions: ## fail if a command needs more CPU instructions than bench/instru
 	./tests/install-tools valgrind
 	./bench/instructions --check
 	./bench/charges
+
+ageing: tools build ## 20 minutes of three nodes; fails if disk, memory, restart time or the restore window drift
+	./bench/ageing --plot docs/figures/ageing.svg
 
 fuzzers:
 	./fuzz/run build
