@@ -111,3 +111,52 @@ def test_a_full_directory_warns_and_then_shortens_the_window(make_cluster, tmp_p
         assert "whole: 1 keys" in run("restore", place)[1]
     finally:
         subprocess.run(["umount", "--lazy", place], check=False)
+
+
+@pytest.mark.extended
+def test_a_node_that_was_cut_off_does_not_expire_backups_by_its_old_policy(make_cluster, tmp_path):
+    cluster, place = make_cluster(), tmp_path / "backups"
+    nodes = saving(cluster, place, 3)
+    nodes[0].call("CONFIG", "SET", "backup-keep", 2)
+    ship(*nodes)
+    stale = max(nodes, key=lambda node: node.status()["backups-complete-ms"] or 0)
+    others = [node for node in nodes if node is not stale]
+    stale.stop()
+    stopped = time.monotonic()
+    eventually(lambda: others[0].ask("CONFIG", "SET", "backup-keep", 0) == "OK", "expiry is off")
+    for _ in range(3):
+        others[0].call("INCR", "hits")
+        take_base(others[0], place)
+    kept = bases(place)
+
+    # The node checks the location every 10 seconds, so it does that as soon as it continues.
+    time.sleep(max(0, stopped + 11 - time.monotonic()))
+    for node in others:
+        node.stop()
+    stale.cont()
+    time.sleep(4)
+    for node in others:
+        node.cont()
+    assert len(kept) > 2 and set(kept) <= set(bases(place))
+
+
+@pytest.mark.extended
+def test_a_slow_start_keeps_the_log_that_is_not_shipped(make_cluster, tmp_path):
+    place, away = tmp_path / "backups", tmp_path / "unmounted"
+    (node,) = saving(make_cluster(["enable-debug-command=yes", "replay-time-max=0", "log-keep-size=1mb"]), place)
+    place.rename(away)
+    place.touch()
+    for _ in range(16):
+        node.call("SET", "page", os.urandom(500_000))
+    node.call("SAVE")
+    for _ in range(35):
+        node.call("DEBUG", "SLEEP", 0.2)
+    node.kill()
+    place.unlink()
+    away.rename(place)
+
+    node.restart()
+    ship(node)
+    assert "has discarded the log" not in node.log()
+    code, text = run("restore", place, "--verify")
+    assert code == 0 and "whole: 1 keys" in text, text

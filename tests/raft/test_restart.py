@@ -63,6 +63,17 @@ def test_being_early_lets_nobody_in_without_the_password(cluster, alone):
     assert isinstance(answer, ErrorReply) and answer.code == "NOAUTH", f"{answer}: let in by being early"
 
 
+def test_a_node_that_may_have_missed_a_new_password_takes_no_deletion(cluster, alone):
+    with alone.connect() as connection:
+        connection.send("AUTH", "pw")
+        connection.receive()
+        for command in (("DEL", "secret"), ("UNLINK", "secret"), ("FLUSHDB",), ("FLUSHALL",)):
+            connection.send(*command)
+            answer = connection.receive()
+            assert isinstance(answer, ErrorReply) and answer.code == "LOADING", (command, answer)
+    wake_the_others(cluster, alone)
+
+
 def test_a_node_that_does_not_know_the_password_yet_does_not_say_that_there_is_none(cluster, alone):
     with alone.connect() as connection:
         connection.send("AUTH", "pw")

@@ -9,7 +9,7 @@ use quorate_replica::{DiskPressure, DiskSpace, DiskVerdict, SnapshotNeed};
 use tokio::sync::oneshot;
 
 use crate::config::Config;
-use crate::failure_detector::{Liveness, MemberLiveness};
+use crate::failure_detector::Liveness;
 use crate::membership::Cluster;
 
 /// How often free space is checked.
@@ -19,6 +19,8 @@ const FREE_MIN: u64 = 512 << 20;
 const NEARLY_FULL: &str = "the disk is nearly full, and the node keeps only the files that it needs. Add space before writes are refused";
 /// A node that is this far behind has missed more than the entries of an election.
 const LAG_ENTRIES_MAX: u64 = 16;
+/// A node learns of a change in the free space of another one within this many checks.
+const STALE_POLLS: u64 = 8;
 /// After this time above the reserve, the hysteresis ends.
 const RECOVERY_TIME: Duration = Duration::from_secs(3);
 /// Pressure raises a warning once the measures against it have had this long.
@@ -80,6 +82,14 @@ impl Policy {
     }
 }
 
+/// The bytes of deletions that one node may log until its next check. `disks` has the free bytes and the segment size of each running node.
+///
+/// All nodes together take at most half of the free space within [`STALE_POLLS`], so the next segment fits on every disk.
+fn deletion_allowance(disks: impl Iterator<Item = (u64, u64)>, nodes: usize) -> u64 {
+    let usable = disks.map(|(free, segment)| if free < segment { 0 } else { free / 2 });
+    usable.min().unwrap_or(0) / STALE_POLLS / nodes.max(1) as u64
+}
+
 impl Cluster {
     /// Monitors this node's free disk space for as long as the node runs.
     pub async fn watch_disk(self, disk: Arc<dyn Disk>, config: Config) {
@@ -91,7 +101,7 @@ impl Cluster {
             disk.space(consensus.identity().dir(), Box::new(move |space| _ = tx.send(space)));
             let space = rx.await.unwrap_or(None);
 
-            let policy = Policy { given: config.disk_free_min(), segment: config.segment_size() };
+            let policy = Policy { given: config.disk_free_min(), segment: consensus.log().segment_bytes() };
             let before = consensus.disk_space();
             if before.is_some_and(|room| room.free < room.least) {
                 below_at = Instant::now();
@@ -103,17 +113,15 @@ impl Cluster {
             let liveness = self.liveness_with(verdict.space);
             let is_full = liveness.is_out_of_space() || self.placed_shard_is_out_of_space(&liveness);
             // While the others have space, this node may stop its log and fall behind. Once writes are rejected cluster-wide, the remaining
-            // entries are small and it must accept them, unless it already lags. A majority never does.
-            let newest = liveness.members.values().filter_map(|member| member.applied).max().unwrap_or(0);
-            let lags = |index: u64| index.saturating_add(LAG_ENTRIES_MAX) < newest;
-            verdict.refuses_entries &= !is_full || lags(self.view().last);
+            // entries are small and it must accept them.
+            verdict.refuses_entries &= !is_full || self.may_skip_backlog(&liveness);
             consensus.set_disk_space(verdict);
-            let may_crash = |member: &MemberLiveness| {
-                !member.is_down
-                    && !member.applied.is_some_and(lags)
-                    && member.disk.is_some_and(|room| room.free < policy.segment)
-            };
-            self.set_full(is_full, !liveness.members.values().any(may_crash));
+
+            // Another node may have a larger segment than this one, which has started on a full disk.
+            let segment_of = |id| if id == self.node_id() { policy.segment } else { config.segment_size() };
+            let running = liveness.members.values().filter(|member| !member.is_down);
+            let disks = running.filter_map(|member| Some((member.disk?.free, segment_of(member.id))));
+            self.set_full(is_full, deletion_allowance(disks, liveness.members.len()));
 
             let is_short = verdict.space.is_some_and(|room| room.is_short);
             if reported != (is_short, is_full) {
@@ -135,6 +143,21 @@ impl Cluster {
             }
             clock::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Whether this node lags, so that the entries that it lacks may not fit, and the other voters form a majority without it.
+    fn may_skip_backlog(&self, liveness: &Liveness) -> bool {
+        let newest = liveness.members.values().filter_map(|member| member.applied).max().unwrap_or(0);
+        let lags = self.view().last.saturating_add(LAG_ENTRIES_MAX) < newest;
+
+        let has_majority = |liveness: &Liveness| {
+            let voters = || liveness.members.values().filter(|member| member.is_voter);
+            2 * voters().filter(|member| member.id != self.node_id() && !member.is_down).count()
+                > voters().count()
+        };
+        let placed = self.inner.placed();
+        lags && has_majority(liveness)
+            && placed.iter().all(|(_, view)| has_majority(&liveness.with_voters(&view.voters)))
     }
 
     /// A leader cannot stop its log and fall behind, so it transfers leadership to a voter with free space.

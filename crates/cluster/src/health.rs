@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 use quorate_env::{Instant, clock};
@@ -67,7 +67,8 @@ pub(crate) struct Health {
     skip_drain: Notify,
     /// Too few voters have free disk space.
     is_full: AtomicBool,
-    accepts_deletions: AtomicBool,
+    /// The bytes of deletions that this node may still log, until the next check of the disks.
+    deletion_allowance: AtomicU64,
 }
 
 const SERVING: u8 = 1;
@@ -243,8 +244,8 @@ impl Cluster {
         self.failure_detector().liveness(&self.view(), self.node_id(), room)
     }
 
-    pub(crate) fn set_full(&self, is_full: bool, accepts_deletions: bool) {
-        self.health().accepts_deletions.store(accepts_deletions, Ordering::Relaxed);
+    pub(crate) fn set_full(&self, is_full: bool, deletion_allowance: u64) {
+        self.health().deletion_allowance.store(deletion_allowance, Ordering::Relaxed);
         self.health().is_full.store(is_full, Ordering::Relaxed);
     }
 
@@ -254,10 +255,17 @@ impl Cluster {
         self.health().is_full.load(Ordering::Relaxed)
     }
 
-    /// Whether the logs still have room for commands that delete keys.
+    /// Takes room in the logs for a command that deletes keys, while other writes are rejected. Returns false if there is none.
     #[must_use]
-    pub fn accepts_deletions(&self) -> bool {
-        self.health().accepts_deletions.load(Ordering::Relaxed)
+    pub fn admit_deletion(&self, args: &[&[u8]]) -> bool {
+        /// Upper bounds of what the log adds to a command, and to each argument.
+        const OVERHEAD_BYTES: (u64, u64) = (256, 8);
+        let bytes =
+            OVERHEAD_BYTES.0 + args.iter().map(|arg| arg.len() as u64 + OVERHEAD_BYTES.1).sum::<u64>();
+        let take = |left: u64| {
+            left.checked_sub(if is_injected(Bug::DeletionsFillDisks) { left.min(1) } else { bytes })
+        };
+        self.health().deletion_allowance.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
 
     /// The reason for [`Cluster::is_out_of_space`]. Clients get this text in the error reply.

@@ -618,6 +618,12 @@ ProxyRepeatsWrites,
     NoRoomKeptForSnapshot,
     /// A node under disk pressure frees space only after a new snapshot.
     OnlySnapshotFreesDisk,
+    /// A node needs a whole log segment to start, and removes no file first.
+    FullDiskPreventsStart,
+    /// A snapshot stays on a full disk for a backup that hangs.
+    HungBackupFillsDisk,
+    /// A full disk accepts deletions of any size.
+    DeletionsFillDisks,
     /// A restore does not notice that a log file ends before the last entry that its name states.
     LogFileEndUnchecked,
     /// A slot migration continues while writes are refused for lack of disk space.

@@ -452,6 +452,7 @@ fn a_page_and_an_empty_intersection_pay_for_their_real_work() {
         ("SORT l BY nosort DESC LIMIT 4998 10", r#"["2" "1"]"#, 1000),
         ("SORT z BY nosort LIMIT 2 2", r#"["3" "4"]"#, 1000),
         ("SORT z BY nosort LIMIT 6000 2", "[]", 1000),
+        ("SORT l BY nosort BY w* LIMIT 0 1", r#"["1"]"#, 1000),
         ("SINTERSTORE d s1 s2 s3 s4 s5 s6 s7 s8", "0", 100_000),
         ("ZINTERSTORE d 2 z s1", "0", 100_000),
     ] {

@@ -242,6 +242,11 @@ impl Log {
         self.shared.direct_io.store(direct_io, Ordering::Relaxed);
     }
 
+    /// The size of new segments.
+    pub fn segment_bytes(&self) -> u64 {
+        self.shared.state().options.segment_bytes
+    }
+
     /// Whether an append usually completes before [`Log::append`] returns, in which case batching gains nothing.
     pub fn appends_inline(&self) -> bool {
         self.shared.inline_writes.load(Ordering::Relaxed)

@@ -102,7 +102,8 @@ pub(crate) fn spare_number(path: &Path) -> u64 {
     name.strip_prefix(SPARE).and_then(|number| number.parse().ok()).filter(|n| *n < u64::MAX).unwrap_or(0)
 }
 
-pub(crate) fn is_spare(name: &str) -> bool {
+/// Whether a file in a log directory is a spare segment, which holds no entries.
+pub fn is_spare(name: &str) -> bool {
     name.starts_with(SPARE)
 }
 

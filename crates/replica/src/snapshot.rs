@@ -5,19 +5,19 @@
 //! even under `everysec`. Otherwise a power failure could bring back truncated entries that contradict the snapshot.
 //!
 //! This file writes and manages snapshots. `read` reads and verifies them, `load` builds a keyspace from one, and `transfer` receives one.
-//! `expected` remembers which one must exist.
+//! `expected` remembers which one must exist, and `pins` which ones are being read.
 
 pub(crate) mod divergence_mark;
 mod expected;
 pub(crate) mod load;
+mod pins;
 mod read;
 mod transfer;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_env::{Env, Instant, MemoryUse, Op, Queue};
@@ -28,10 +28,11 @@ use tokio::sync::{Semaphore, oneshot};
 
 use crate::advice::REPLACE_NODE_ADVICE;
 use crate::codec::v5;
-use crate::disk_space::{LocalDiskSpace, SnapshotSpace};
+use crate::disk_space::{DiskPressure, LocalDiskSpace, SnapshotSpace};
 use crate::durable::durable;
 use crate::types::{SnapshotMeta, TypeConfig, WITNESS_LEVEL, term_of};
 
+pub(crate) use pins::Pin;
 pub(crate) use read::{Reader, Verifier};
 
 /// The first bytes of a snapshot file. The last byte is the format version. It is frozen, because release 9da9938 treats any other value as
@@ -69,7 +70,7 @@ pub(crate) struct SnapshotStore {
     /// The index of the last snapshot that this process has received.
     received_index: Arc<AtomicU64>,
     sending: Arc<AtomicU64>,
-    pinned: Pinned,
+    pins: pins::Pins,
     /// The last index that the standby region has; the maximum without one.
     standby_index: Arc<AtomicU64>,
     partial: transfer::PartialSlot,
@@ -77,20 +78,9 @@ pub(crate) struct SnapshotStore {
     disk_space: Arc<LocalDiskSpace>,
 }
 
-/// The files that must not be deleted, with their pin counts.
-type Pinned = Arc<Mutex<BTreeMap<Arc<Path>, usize>>>;
-
-/// Keeps a snapshot on disk while it lives. The file is then cleaned up after the next snapshot.
-pub(crate) struct Pin(Pinned, Arc<Path>);
-
-impl Drop for Pin {
-    fn drop(&mut self) {
-        let mut pinned = self.0.lock().expect("not poisoned");
-        if let Some(count) = pinned.get_mut(&self.1) {
-            *count -= 1;
-        }
-        pinned.retain(|_, count| *count > 0);
-    }
+/// Whether a file in a snapshot directory is still being written or received.
+pub(crate) fn is_unfinished(name: &str) -> bool {
+    name.ends_with(".tmp")
 }
 
 /// Marks a snapshot transfer to a follower while it lives.
@@ -116,7 +106,7 @@ impl SnapshotStore {
     pub(crate) fn open(env: &Env, dir: PathBuf, log: Log) -> io::Result<Self> {
         env.disk.create_dir(&dir)?;
         let (unfinished, named): (Vec<_>, Vec<_>) =
-            env.disk.list(&dir)?.into_iter().partition(|n| n.ends_with(".tmp"));
+            env.disk.list(&dir)?.into_iter().partition(|n| is_unfinished(n));
         env.disk.run(unfinished.iter().map(|n| Op::Remove { path: dir.join(n) }).collect())?;
         if !named.is_empty() && !is_injected(Bug::FoundSnapshotNotSynced) {
             env.disk.run(vec![Op::SyncDir { path: dir.clone() }])?;
@@ -128,7 +118,7 @@ impl SnapshotStore {
             unique: Arc::default(),
             received_index: Arc::default(),
             sending: Arc::default(),
-            pinned: Pinned::default(),
+            pins: pins::Pins::default(),
             standby_index: Arc::new(u64::MAX.into()),
             partial: Arc::default(),
             expected: expected::Expected::default(),
@@ -252,7 +242,7 @@ impl SnapshotStore {
     /// keeps only the newest.
     pub(crate) fn remove_old(&self) {
         let has_room = !self.disk_space.verdict().drops_older_snapshot;
-        self.keep_newest(if has_room || self.is_sending() { 2 } else { 1 });
+        self.keep_newest(if has_room || self.delays_compaction() { 2 } else { 1 });
     }
 
     /// Removes all but the newest `count` snapshots, except pinned ones and the base of the backlog.
@@ -264,8 +254,10 @@ impl SnapshotStore {
         names.retain(|name| base.is_none() || Self::last_entry_of(name).map(|(index, _)| index) != base);
         // A newer file is not known to be durable, so the log may not depend on it.
         let durable = self.expected_file().map(|(file, _)| file.path);
-        let pinned = self.pinned.lock().expect("not poisoned");
-        let is_needed = |path: &Path| pinned.contains_key(path) || durable.as_deref() == Some(path);
+        let is_disk_full = self.disk_space.verdict().pressure == DiskPressure::Severe
+            && !is_injected(Bug::HungBackupFillsDisk);
+        let is_needed =
+            |path: &Path| self.pins.protects(path, is_disk_full) || durable.as_deref() == Some(path);
         let old = names.iter().map(|name| self.dir.join(name)).filter(|path| !is_needed(path));
         let mut ops = Vec::from_iter(old.map(|path| Op::Remove { path }));
         if ops.is_empty() {
@@ -303,8 +295,7 @@ impl SnapshotStore {
 
     /// Protects a snapshot from deletion.
     pub(crate) fn pin(&self, file: &SnapshotFile) -> Pin {
-        *self.pinned.lock().expect("not poisoned").entry(file.path.clone()).or_default() += 1;
-        Pin(self.pinned.clone(), file.path.clone())
+        self.pins.pin(&file.path)
     }
 
     /// Registers a transfer until the result is dropped.
@@ -316,6 +307,12 @@ impl SnapshotStore {
     /// Whether a transfer is in progress.
     pub(crate) fn is_sending(&self) -> bool {
         self.sending.load(Ordering::Relaxed) > 0
+    }
+
+    /// Whether compaction waits for a transfer, so that the follower can continue with the log. A nearly full disk does not wait, because a
+    /// transfer lasts as long as the follower has no room for it.
+    pub(crate) fn delays_compaction(&self) -> bool {
+        self.is_sending() && self.disk_space.verdict().pressure < DiskPressure::Severe
     }
 
     /// Gives a received snapshot its final name, under which the next startup finds it.
@@ -401,6 +398,7 @@ impl SnapshotStore {
 
     /// Reads raw bytes of a file, for a transfer.
     pub(crate) fn read_raw(&self, file: &SnapshotFile, offset: u64) -> io::Result<Bytes> {
+        self.pins.note_read(&file.path);
         self.env.disk.read(&file.path, offset, READ_BYTES)
     }
 }

@@ -351,7 +351,7 @@ impl State {
                 && (!self.runs_script_without_flags(command, args) || self.node.checkpoint_percent() >= 100)
         };
         if (writes || runs())
-            && let Some(error) = self.node.refuses_write(command.has(Props::FREES_DISK))
+            && let Some(error) = self.node.refuses_write(command.has(Props::FREES_DISK).then_some(args))
             && (writes || may_write())
         {
             return Some(self.refuse_or_abort(command, &error));

@@ -16,6 +16,7 @@ use quorate_env::{Env, Listener, LocalBoxFuture, clock};
 use quorate_keyspace::level::behaviour;
 use quorate_log::{Durability, Log, Options as LogOptions};
 use quorate_replica::recovery::contradicted::{RefusedStart, refuse_start};
+use quorate_replica::recovery::full_disk;
 use quorate_replica::recovery::repair::Repair;
 use quorate_replica::{
     Admin, Consensus, DiscardOrder, EmptyNode, Identity, LogDoubts, Member, NodeId, Outcome, RaftArgs,
@@ -83,7 +84,7 @@ pub fn start(env: Env, args: StartArgs) -> LocalBoxFuture<'static, io::Result<(C
     Box::pin(start_node(env, args))
 }
 
-async fn start_node(env: Env, args: StartArgs) -> io::Result<(Cluster, ReplicaFeed)> {
+async fn start_node(env: Env, mut args: StartArgs) -> io::Result<(Cluster, ReplicaFeed)> {
     let discard_orders =
         DiscardOrder::parse_all(&args.config.discard_requests()).map_err(io::Error::other)?;
     data_directory::check_existing(&env, &args)?;
@@ -98,6 +99,7 @@ async fn start_node(env: Env, args: StartArgs) -> io::Result<(Cluster, ReplicaFe
     data_directory::check_identity_exists(&env, &args.data_dir)?;
     env.disk.create_dir(&args.data_dir)?;
     env.disk.lock(&args.data_dir)?;
+    args.segment_bytes = full_disk::make_room(&env, &args.data_dir, args.segment_bytes).await?;
     let identity = Identity::open(&env, &args.data_dir)?;
     identity.set_max_level(args.newest);
     let stays_witness = args.keep.role && identity.node_id() != 0 && identity.is_witness();

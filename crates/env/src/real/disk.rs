@@ -454,6 +454,8 @@ fn preallocate(file: &OwnedFd, len: u64) -> Result<(), Errno> {
     }
     match retry(|| rustix::fs::fallocate(file, FallocateFlags::empty(), 0, len)) {
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => retry(|| rustix::fs::ftruncate(file, len)),
+        // ext4 keeps the blocks that it could allocate, which would leave the disk without any room.
+        Err(Errno::NOSPC) => retry(|| rustix::fs::ftruncate(file, 0)).and(Err(Errno::NOSPC)),
         result => result,
     }
 }

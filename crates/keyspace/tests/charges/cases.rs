@@ -118,6 +118,7 @@ const EXPENSIVE: &[&str] = &[
     "SORT_RO set:0 ALPHA LIMIT 0 1",
     "SORT ones BY short* ALPHA LIMIT 0 1",
     "SORT zset:0 BY nosort DESC LIMIT 200 10",
+    "SORT list:0 BY nosort BY short* LIMIT 0 1",
     "SORT ones GET short* STORE new",
     "COPY zset:0 new REPLACE",
     "COPY stream:0 new REPLACE",

@@ -552,6 +552,10 @@ pub(crate) async fn send_snapshot(
     }
     let c = history.dial_as_leader(peers, to, Class::Snapshot).await?;
     let _sending = store.send();
+    let _pin = match &contents {
+        SnapshotContents::File(file) => Some(store.pin(file)),
+        SnapshotContents::MetadataOnly => None,
+    };
     // A peer that loses power leaves the connection open, and the snapshot timeout is long. So abort when the peer restarts.
     let restarted = peers.identity().superseded(to, c.run);
     tokio::select! {

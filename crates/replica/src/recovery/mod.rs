@@ -8,10 +8,12 @@
 //! - [`rewind`]: moves a fenced node to the timeline of the region that has taken over.
 //! - [`contradicted`]: the start of a node that has another history than its cluster.
 //! - [`void_file`]: the lost-writes file of an active-active region that is no member any more.
+//! - [`full_disk`]: makes room for the start of a node.
 //! - `data_directory`: access to the logs and snapshots of a stopped node.
 
 pub mod contradicted;
 pub(crate) mod data_directory;
+pub mod full_disk;
 pub mod point_in_time;
 pub mod predecessor;
 pub mod repair;

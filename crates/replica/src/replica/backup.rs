@@ -150,7 +150,7 @@ impl PinnedSnapshot {
         };
         let mut reader = snapshots.reader(&file)?;
         Ok(move || {
-            let _pinned = &pin;
+            pin.note_read();
             reader.next_chunk()
         })
     }

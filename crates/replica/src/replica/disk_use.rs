@@ -132,7 +132,7 @@ impl Replica {
         }
         let is_settled =
             inner.disk_use.started.elapsed() >= SETTLING_TIME || disk.pressure == DiskPressure::Severe;
-        if !is_settled || inner.snapshots.is_sending() || consensus.discards().is_holding() {
+        if !is_settled || inner.snapshots.delays_compaction() || consensus.discards().is_holding() {
             return;
         }
         let log = consensus.log.state(consensus.shard());

@@ -159,7 +159,7 @@ impl Replica {
         }
         // openraft must register the snapshot first, because it ignores a purge beyond its last snapshot.
         clock::sleep(SWEEP_INTERVAL).await;
-        while self.shared.inner.borrow().snapshots.is_sending() {
+        while self.shared.inner.borrow().snapshots.delays_compaction() {
             clock::sleep(SWEEP_INTERVAL).await;
         }
         let keeps_nothing = std::mem::take(&mut self.shared.inner.borrow_mut().growth.keeps_nothing);
@@ -219,7 +219,7 @@ impl Replica {
             let mut inner = self.shared.inner.borrow_mut();
             if inner.snapshot_in_progress.is_some()
                 || inner.non_hosting.is_some()
-                || inner.snapshots.is_sending()
+                || inner.snapshots.delays_compaction()
             {
                 return;
             }

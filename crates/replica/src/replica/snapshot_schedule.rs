@@ -95,7 +95,8 @@ impl Replica {
             && inner.non_hosting.is_none()
             && !(inner.growth.requested && is_injected(Bug::SnapshotRequestedOnce))
             && inner.may_try_snapshot(disk);
-        let phase = if inner.snapshot_in_progress.is_some() || inner.syncing > 0 {
+        let is_syncing = inner.syncing > 0 && !is_injected(Bug::SnapshotRequestedOnce);
+        let phase = if inner.snapshot_in_progress.is_some() || is_syncing {
             SnapshotPhase::Writing
         } else if !is_due {
             SnapshotPhase::Idle

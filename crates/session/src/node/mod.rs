@@ -625,11 +625,11 @@ impl Node {
 
     /// The error for writes, if they are currently refused.
     pub(crate) fn refuses_writes(&self) -> Option<CommandError> {
-        self.refuses_write(false)
+        self.refuses_write(None)
     }
 
-    /// The same for one write. `frees_disk` tells whether it only deletes keys.
-    pub(crate) fn refuses_write(&self, frees_disk: bool) -> Option<CommandError> {
+    /// The same for one write. `deletion` has its arguments if it only deletes keys.
+    pub(crate) fn refuses_write(&self, deletion: Option<&[&[u8]]>) -> Option<CommandError> {
         if self.lacks_replicas() {
             return Some(CommandError::NOREPLICAS);
         }
@@ -638,7 +638,7 @@ impl Node {
         }
         // MISCONF is Redis's error for a full disk.
         let is_full = self.cluster.is_out_of_space()
-            && !(frees_disk && self.cluster.accepts_deletions())
+            && !deletion.is_some_and(|args| self.cluster.admit_deletion(args))
             && !is_injected(Bug::WritesFillDisks);
         is_full.then(|| {
             CommandError::new(format!(

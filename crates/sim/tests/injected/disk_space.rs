@@ -1,5 +1,6 @@
 //! Scenarios for disks that fill up with the node's own files.
 
+use quorate_env::Op;
 use quorate_inject::Bug;
 use quorate_sim::checkers::{Promise, Violation};
 use quorate_sim::{DiskFaults, Settings, SimClient, SimCluster};
@@ -68,7 +69,7 @@ fn snapshot_without_room(seed: u64) -> Vec<Violation> {
         host.c.run_for(MS);
         most = most.max(host.disk.used());
     }
-    assert!(most > capacity - 4 * MB, "no snapshot was tried");
+    assert!(most > capacity - 4 * MB || !host.c.is_running(1), "no snapshot was tried");
     host.check(most <= capacity - MB, "a snapshot has left no room for a log segment");
     let _started = host.client.reply();
     let is_serving = host.c.is_running(1) && host.write(0);
@@ -110,6 +111,134 @@ fn sudden_shortage(seed: u64) -> Vec<Violation> {
     host.found
 }
 
+/// A node dies while an unfinished snapshot fills its disk. It starts again, although no log segment fits.
+fn start_without_room(seed: u64) -> Vec<Violation> {
+    let mut host = Host::new(seed, Settings::default());
+    assert!((0..10).all(|key| host.write(key)));
+    host.c.crash(1);
+    let unfinished = Op::Create { path: "data/snapshots/unfinished.tmp".into(), len: 8 * MB };
+    host.disk.apply(&[unfinished]).expect("the disk has no limit yet");
+    host.disk.set_capacity(Some(host.disk.used()));
+
+    host.c.start_with(1, &[("segment-size", "64mb")]);
+    host.c.run_for(5 * SECOND);
+    host.client = host.c.connect(1);
+    let is_serving = host.c.is_running(1) && host.succeeds(&[b"RENAME", b"9", b"10"]) && host.write(0);
+    host.check(is_serving, "a node does not start on a full disk");
+    host.found
+}
+
+/// The client of a backup stops reading. Its snapshot and a newer one leave no room for the next.
+fn hung_backup(seed: u64) -> Vec<Violation> {
+    let mut host = Host::new(seed, Settings::default());
+    host.disk.set_capacity(Some(24 * MB));
+    assert!((0..70).all(|key| host.accepts_write(key)));
+    let mut backup = host.c.connect(1);
+    let begun = host.c.call(&mut backup, &[b"QUORATE", b"BACKUP", b"BEGIN"], 20 * SECOND);
+    assert!(begun.is_ok_and(|reply| reply.as_error().is_none()));
+    assert!(host.accepts_write(0) && host.succeeds(&[b"SAVE"]));
+
+    host.c.run_for(20 * SECOND);
+    assert!(!host.write(0), "the backup has lost its snapshot early, or the disk is not full");
+    host.c.run_for(20 * SECOND);
+    let has_resumed = host.accepts_write(0);
+    host.check(has_resumed, "a backup that hangs stops the writes");
+    if has_resumed {
+        let read = host.c.call(&mut backup, &[b"QUORATE", b"BACKUP", b"READ", b"0"], 20 * SECOND);
+        host.check(read.is_ok_and(|reply| reply.as_error().is_some()), "the backup gets no error");
+    }
+    host.found
+}
+
+/// Three nodes with segments of 1 MB.
+fn three_nodes(seed: u64) -> (SimCluster, Vec<DiskFaults>) {
+    let mut c = SimCluster::with(
+        seed,
+        3,
+        Settings::default().with("segment-size", "1mb").with("disk-free-min", "4mb"),
+    );
+    let disks = Vec::from_iter(c.numbers().map(|n| {
+        let machine = c.machine(n);
+        c.world().disk(machine)
+    }));
+    (c, disks)
+}
+
+fn leave_free(disk: &DiskFaults, bytes: u64) {
+    disk.set_capacity(Some(disk.used() + bytes));
+}
+
+/// While writes are refused, a client at each node sends more deletions at once than the disks hold.
+fn burst_of_deletions(seed: u64) -> Vec<Violation> {
+    let (mut c, disks) = three_nodes(seed);
+    disks.iter().for_each(|disk| leave_free(disk, MB + MB / 4));
+    c.run_for(2 * SECOND);
+
+    let mut clients = Vec::from_iter(c.numbers().map(|n| c.connect(n)));
+    let mut deleted = 0;
+    for _ in 0..40 {
+        for client in &mut clients {
+            (0..200).for_each(|_| client.send(&[b"UNLINK", &[b'k'; 5000]]));
+        }
+        c.run_for(100 * MS);
+        for client in &mut clients {
+            let replies = std::iter::from_fn(|| client.reply());
+            deleted += replies.filter(|reply| reply.as_error().is_none()).count();
+        }
+    }
+
+    let stopped = c.numbers().filter(|n| !c.is_running(*n));
+    let found = Vec::from_iter(
+        stopped.map(|n| Violation { promise: Promise::Heals, what: format!("node {n}: {:?}", c.exit(n)) }),
+    );
+    assert!(deleted > 0 || !found.is_empty(), "no deletion was accepted");
+    found
+}
+
+/// A follower with a full disk has missed some entries. It takes them when a majority needs it.
+#[test]
+fn a_full_follower_serves_reads_after_another_node_fails() {
+    let (mut c, disks) = three_nodes(0);
+    let leader = c.leader().expect("a leader");
+    let (full, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    leave_free(&disks[full - 1], MB / 2);
+    c.run_for(2 * SECOND);
+    let mut client = c.connect(third);
+    for _ in 0..40 {
+        assert_eq!(c.call(&mut client, &[b"INCR", b"n"], SECOND).expect("a reply").as_error(), None);
+    }
+    [leader, third].iter().for_each(|n| leave_free(&disks[n - 1], 2 * MB));
+    c.run_for(2 * SECOND);
+
+    c.crash(leader);
+    c.run_for(10 * SECOND);
+    assert_eq!(c.call(&mut client, &[b"GET", b"n"], 20 * SECOND).expect("a reply").as_error(), None);
+}
+
+/// Another program fills the disk of one follower. The others drop the log that it lacks, and it catches up when it has room.
+#[test]
+fn a_full_follower_does_not_fill_the_other_disks() {
+    let (mut c, disks) = three_nodes(0);
+    let leader = c.leader().expect("a leader");
+    let full = leader % 3 + 1;
+    for (n, disk) in (1..).zip(&disks) {
+        disk.set_capacity(Some(if n == full { disk.used() + MB / 2 } else { 40 * MB }));
+    }
+    c.run_for(SECOND);
+
+    let mut client = c.connect(leader);
+    for written in 0..900 {
+        c.run_for(50 * MS);
+        let reply =
+            c.call(&mut client, &[b"SET", b"key", &vec![b'x'; 100_000]], 20 * SECOND).expect("a reply");
+        assert_eq!(reply.as_error(), None, "after {written} writes");
+    }
+    assert!(c.is_running(full), "{:?}", c.exit(full));
+
+    disks[full - 1].set_capacity(None);
+    assert!(c.wait_until_equal_digests(30 * SECOND));
+}
+
 /// A short command overwrites a value that is much larger in memory than in a snapshot. The estimate grows, and a snapshot corrects it.
 #[test]
 fn a_wrong_estimate_does_not_refuse_writes_for_good() {
@@ -140,4 +269,7 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::SnapshotFillsDisk, snapshot_without_room, 1),
     (Bug::NoRoomKeptForSnapshot, growing_data, 1),
     (Bug::OnlySnapshotFreesDisk, sudden_shortage, 1),
+    (Bug::FullDiskPreventsStart, start_without_room, 1),
+    (Bug::HungBackupFillsDisk, hung_backup, 1),
+    (Bug::DeletionsFillDisks, burst_of_deletions, 1),
 ];

@@ -38,7 +38,8 @@ pub(super) const DURABILITY: &[Parameter] = &[
     node("disk-free-min", bytes(0, i64::MAX), "0").doc(
         "Sets the minimum free disk space. Below it, a node reports a warning and transfers leadership. If no majority of the \
          voters has enough space, writes are rejected with `-MISCONF` and not applied, while reads continue. Writes resume \
-         automatically when space is available. 0 means the size of the next snapshot, plus 512 MB or 10 % of a disk smaller than 5 GB. See [disk \
+         automatically when space is available. 0 means the size of the next snapshot, plus 512 MB or 10 % of a disk smaller than 5 GB. \
+         1 disables the check. Any other value counts as at least 1.25 times `segment-size`. See [disk \
          full](../operations/runbooks/disk-full.md).",
     ),
     cluster("backup-to", Kind::Text, "").doc(

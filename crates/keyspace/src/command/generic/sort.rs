@@ -317,7 +317,7 @@ fn find_store(args: &[&[u8]], step: usize) -> Option<usize> {
 pub(crate) fn estimate(inputs: &Inputs<'_>) -> Charge {
     /// The memory of an element with its weight, and with the buffer of the sort.
     const ELEMENT_BYTES: u64 = 128;
-    let Ok(options) = Options::parse(&inputs.args[2..], inputs.command.is_write(), true) else {
+    let Ok(mut options) = Options::parse(&inputs.args[2..], inputs.command.is_write(), true) else {
         return Charge::default();
     };
     let key = inputs.args[1];
@@ -326,6 +326,8 @@ pub(crate) fn estimate(inputs: &Inputs<'_>) -> Charge {
     if options.store.is_none() && options.is_range_of(inputs.get(key)) {
         let elements = options.page(source.elements as usize).len() as u64;
         source = Size { elements, bytes: source.bytes / source.elements.max(1) * elements, memory: 0 };
+        // The command looks up no weights, whatever a later BY names.
+        options.by = None;
     }
     let selected = u64::try_from(options.count).map_or(source.elements, |count| count.min(source.elements));
 

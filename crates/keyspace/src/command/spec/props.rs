@@ -67,8 +67,6 @@ bitflags! {
         const NOT_PIPELINED = 1 << 28;
         /// It takes the write path, but its reply may be as large as that of any read.
         const LARGE_REPLY = 1 << 29;
-        /// It only deletes keys, so it is accepted while other writes are refused for lack of disk space.
-        const FREES_DISK = 1 << 30;
         /// It runs before the node has caught up, and on a witness.
         const WHILE_LOADING = 1 << 30;
         /// Like `WHILE_LOADING`, for the forms that only report.
@@ -108,8 +106,13 @@ bitflags! {
         const ADDITIVE = 1 << 47;
         /// It reads the keys, although it has neither the flag `READONLY` nor a key argument.
         const READS_DATASET = 1 << 48;
+        /// It only deletes keys, so it is accepted while other writes are refused for lack of disk space.
+        const FREES_DISK = 1 << 49;
     }
 }
+
+// `bitflags` allows two names for one bit. A command with one property would then have the other too.
+const _: () = assert!(Props::all().bits().count_ones() as usize == <Props as bitflags::Flags>::FLAGS.len());
 
 /// The arguments that the audit log, MONITOR and SLOWLOG must not show.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
