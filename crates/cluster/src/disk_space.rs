@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_env::{Disk, Instant, Space, clock};
-use quorate_replica::{DiskPressure, DiskSpace, DiskVerdict, SnapshotNeed};
+use quorate_replica::{DiskPressure, DiskSpace, DiskVerdict, EntryRoom, SnapshotNeed};
 use tokio::sync::oneshot;
 
 use crate::config::Config;
@@ -17,8 +17,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The reserve for the log. On a small disk, 10 % of its size is used instead.
 const FREE_MIN: u64 = 512 << 20;
 const NEARLY_FULL: &str = "the disk is nearly full, and the node keeps only the files that it needs. Add space before writes are refused";
-/// A node that is this far behind has missed more than the entries of an election.
-const LAG_ENTRIES_MAX: u64 = 16;
 /// A node learns of a change in the free space of another one within this many checks.
 const STALE_POLLS: u64 = 8;
 /// After this time above the reserve, the hysteresis ends.
@@ -45,6 +43,21 @@ impl Policy {
         (reserve / 4).max(self.segment).min(reserve)
     }
 
+    /// The entries that a follower accepts until its next check. `in_log` bytes fit into the segments that it has.
+    fn room_for_entries(self, free: u64, in_log: u64) -> EntryRoom {
+        EntryRoom {
+            // The entries that it has accepted before may not be in the log yet.
+            total: (in_log + room_for_log(free, self.segment)) / 2,
+            // A large entry begins a segment, and the one after it is preallocated at once.
+            single: free.saturating_sub(2 * self.segment),
+        }
+    }
+
+    /// The bytes that snapshots may write while writes are refused.
+    fn room_beside_slow_log(self, free: u64, queued: u64) -> u64 {
+        free.saturating_sub(self.segment + self.segment / 4 + queued)
+    }
+
     /// `need` is as of the measurement. Snapshots have taken `queued` more bytes since.
     fn judge(self, space: Space, need: SnapshotNeed, queued: u64, was_short: bool) -> DiskVerdict {
         let default_reserve = self.log_reserve(space);
@@ -57,7 +70,8 @@ impl Policy {
         // The free space falls by a whole segment at once, which must not take the room of the snapshot.
         let unwritten = need.bytes.saturating_sub(need.written) + self.segment.min(need.bytes);
         let least = if self.given == 0 { reserve + unwritten } else { reserve };
-        let room = DiskSpace::measured(space.free, least, was_short);
+        let room =
+            DiskSpace { segment: Some(self.segment), ..DiskSpace::measured(space.free, least, was_short) };
 
         let margin = default_reserve.max(need.bytes / 4);
         let pressure = if room.is_short || space.free < least.saturating_add(margin / 2) {
@@ -78,16 +92,21 @@ impl Policy {
             for_snapshots: space.free.saturating_sub(for_log + for_log / 4 + queued),
             log_bytes_max: margin / 2,
             refuses_entries: space.free < self.exhausted_below(reserve),
+            for_entries: None,
         }
     }
 }
 
-/// The bytes of deletions that one node may log until its next check. `disks` has the free bytes and the segment size of each running node.
-///
-/// All nodes together take at most half of the free space within [`STALE_POLLS`], so the next segment fits on every disk.
-fn deletion_allowance(disks: impl Iterator<Item = (u64, u64)>, nodes: usize) -> u64 {
-    let usable = disks.map(|(free, segment)| if free < segment { 0 } else { free / 2 });
-    usable.min().unwrap_or(0) / STALE_POLLS / nodes.max(1) as u64
+/// The bytes by which a log may grow into the free space. It takes whole segments, and half of the space never needs more than there are.
+fn room_for_log(free: u64, segment: u64) -> u64 {
+    if free < segment { 0 } else { free / 2 }
+}
+
+/// The bytes of deletions that one node may log until its next check. All nodes together stay within the room of each disk for
+/// [`STALE_POLLS`]. The room of a node that does not report its segment size is unknown.
+fn deletion_allowance(disks: impl Iterator<Item = DiskSpace>, nodes: usize) -> u64 {
+    let rooms = disks.map(|disk| disk.segment.map_or(0, |segment| room_for_log(disk.free, segment)));
+    rooms.min().unwrap_or(0) / STALE_POLLS / nodes.max(1) as u64
 }
 
 impl Cluster {
@@ -112,15 +131,19 @@ impl Cluster {
             let mut verdict = space.map(judge).unwrap_or_default();
             let liveness = self.liveness_with(verdict.space);
             let is_full = liveness.is_out_of_space() || self.placed_shard_is_out_of_space(&liveness);
-            // While the others have space, this node may stop its log and fall behind. Once writes are rejected cluster-wide, the remaining
-            // entries are small and it must accept them.
-            verdict.refuses_entries &= !is_full || self.may_skip_backlog(&liveness);
+            if let Some(room) = verdict.space.filter(|room| room.is_short) {
+                verdict.for_entries = Some(policy.room_for_entries(room.free, consensus.log().room()));
+            }
+            if let Some(room) = verdict.space.filter(|_| is_full) {
+                // The majority may need this node. The log grows slowly now, and only a snapshot frees the space of deleted keys.
+                verdict.refuses_entries = false;
+                verdict.for_snapshots =
+                    verdict.for_snapshots.max(policy.room_beside_slow_log(room.free, queued));
+            }
             consensus.set_disk_space(verdict);
 
-            // Another node may have a larger segment than this one, which has started on a full disk.
-            let segment_of = |id| if id == self.node_id() { policy.segment } else { config.segment_size() };
             let running = liveness.members.values().filter(|member| !member.is_down);
-            let disks = running.filter_map(|member| Some((member.disk?.free, segment_of(member.id))));
+            let disks = running.filter_map(|member| member.disk);
             self.set_full(is_full, deletion_allowance(disks, liveness.members.len()));
 
             let is_short = verdict.space.is_some_and(|room| room.is_short);
@@ -143,21 +166,6 @@ impl Cluster {
             }
             clock::sleep(POLL_INTERVAL).await;
         }
-    }
-
-    /// Whether this node lags, so that the entries that it lacks may not fit, and the other voters form a majority without it.
-    fn may_skip_backlog(&self, liveness: &Liveness) -> bool {
-        let newest = liveness.members.values().filter_map(|member| member.applied).max().unwrap_or(0);
-        let lags = self.view().last.saturating_add(LAG_ENTRIES_MAX) < newest;
-
-        let has_majority = |liveness: &Liveness| {
-            let voters = || liveness.members.values().filter(|member| member.is_voter);
-            2 * voters().filter(|member| member.id != self.node_id() && !member.is_down).count()
-                > voters().count()
-        };
-        let placed = self.inner.placed();
-        lags && has_majority(liveness)
-            && placed.iter().all(|(_, view)| has_majority(&liveness.with_voters(&view.voters)))
     }
 
     /// A leader cannot stop its log and fall behind, so it transfers leadership to a voter with free space.
@@ -215,6 +223,14 @@ mod tests {
         assert_eq!(at(359).pressure, DiskPressure::Severe);
         assert!(!at(310).space.unwrap().is_short && at(309).space.unwrap().is_short);
         assert!((200..309).contains(&at(309).for_snapshots));
+    }
+
+    #[test]
+    fn deletions_need_room_for_the_segment_of_each_node() {
+        let disk = |free, segment| DiskSpace { free, segment, ..DiskSpace::default() };
+        let allowance = |other| deletion_allowance([disk(6400, Some(100)), other].into_iter(), 2);
+        assert_eq!(allowance(disk(3200, Some(3200))), 100);
+        assert_eq!((allowance(disk(3200, Some(3201))), allowance(disk(3200, None))), (0, 0));
     }
 
     #[test]

@@ -624,6 +624,8 @@ ProxyRepeatsWrites,
     HungBackupFillsDisk,
     /// A full disk accepts deletions of any size.
     DeletionsFillDisks,
+    /// A follower with a full disk accepts any number of entries once the majority needs it.
+    BacklogFillsDisk,
     /// A restore does not notice that a log file ends before the last entry that its name states.
     LogFileEndUnchecked,
     /// A slot migration continues while writes are refused for lack of disk space.

@@ -242,6 +242,11 @@ impl Log {
         self.shared.direct_io.store(direct_io, Ordering::Relaxed);
     }
 
+    /// The bytes that can be appended without taking more disk space.
+    pub fn room(&self) -> u64 {
+        self.shared.state().room()
+    }
+
     /// The size of new segments.
     pub fn segment_bytes(&self) -> u64 {
         self.shared.state().options.segment_bytes

@@ -457,6 +457,18 @@ impl LogState {
         Some((SegmentId { number: self.next_number, run: self.run.number }, self.spares.pop()))
     }
 
+    /// The bytes that can be appended before the log needs another segment from the file system.
+    pub(crate) fn room(&self) -> u64 {
+        let (size, half) = (self.options.segment_bytes, self.options.segment_bytes / 2);
+        let used = self.segments.back().map_or(size, |last| last.offset(self.end));
+        // An entry that does not fit leaves the rest of the current segment unused.
+        if self.prepared.is_some() {
+            half - SEGMENT_HEADER_BYTES.min(half)
+        } else {
+            half.saturating_sub(used)
+        }
+    }
+
     /// Preallocation starts when the current segment is half full, so that appends need not wait for it.
     fn wants_prepared_segment(&self) -> bool {
         let Some(last) = self.segments.back() else { return false };

@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 
 /// The cluster version from which nodes answer requests for their free space (R86).
 pub(crate) const SINCE_LEVEL: u16 = 6;
+/// The same for their segment size.
+pub(crate) const SEGMENT_SINCE_LEVEL: u16 = 9;
 /// How often a paused replication connection checks whether it may resume.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -26,6 +28,9 @@ pub struct DiskSpace {
     pub least: u64,
     /// Free space is below the minimum, or just was and has not risen 12.5 % above it.
     pub is_short: bool,
+    /// The size of the node's log segments, if it reports that. The encoding of the other fields is frozen.
+    #[serde(skip)]
+    pub segment: Option<u64>,
 }
 
 impl DiskSpace {
@@ -34,7 +39,7 @@ impl DiskSpace {
     pub fn measured(free: u64, least: u64, was_short: bool) -> Self {
         // Hysteresis: otherwise the result would flap with each log segment that is created or removed.
         let enough = if was_short { least.saturating_add(least / 8) } else { least };
-        Self { free, least, is_short: free < enough }
+        Self { free, least, is_short: free < enough, segment: None }
     }
 }
 
@@ -67,6 +72,27 @@ pub struct DiskVerdict {
     pub log_bytes_max: u64,
     /// The node accepts no entries from its leader, and falls behind.
     pub refuses_entries: bool,
+    /// The entries that it may still accept. `None` while it has enough space.
+    pub for_entries: Option<EntryRoom>,
+}
+
+/// The bytes of entries that a follower may accept until the next check of its disk.
+#[derive(Debug, Clone, Copy)]
+pub struct EntryRoom {
+    /// In any number of messages.
+    pub total: u64,
+    /// Or else in a single one. A large entry that fits must not block the log.
+    pub single: u64,
+}
+
+impl EntryRoom {
+    fn take(&mut self, bytes: u64) -> bool {
+        let fits = bytes <= self.total.max(self.single);
+        if fits {
+            *self = Self { total: self.total.saturating_sub(bytes), single: 0 };
+        }
+        fits
+    }
 }
 
 /// The space that the next snapshots of all shards need.
@@ -125,6 +151,17 @@ impl LocalDiskSpace {
             clock::sleep(POLL_INTERVAL).await;
         }
     }
+
+    /// Waits until the log has room for `count` entries from the leader, which take `bytes` in their message.
+    pub(crate) async fn take_for_entries(&self, count: u64, bytes: u64) {
+        /// An upper bound of what the log adds to an entry.
+        const OVERHEAD_BYTES: u64 = 128;
+        let needed = bytes + count * OVERHEAD_BYTES;
+        let try_take = || self.state().verdict.for_entries.as_mut().is_none_or(|room| room.take(needed));
+        while count > 0 && !try_take() && !is_injected(Bug::BacklogFillsDisk) {
+            clock::sleep(POLL_INTERVAL).await;
+        }
+    }
 }
 
 /// The space that one unfinished snapshot has taken.
@@ -163,6 +200,14 @@ impl Drop for SnapshotSpace {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn one_large_entry_takes_all_the_room() {
+        let mut room = EntryRoom { total: 10, single: 30 };
+        assert!(!room.take(31) && room.take(30) && !room.take(1));
+        let mut room = EntryRoom { total: 10, single: 30 };
+        assert!(room.take(6) && !room.take(5) && room.take(4));
+    }
 
     #[test]
     fn low_disk_space_has_hysteresis() {

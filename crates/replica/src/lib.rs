@@ -86,7 +86,7 @@ pub use client::{Client, OrderedCallback};
 pub use clock::Clock;
 pub use conflict_archive::{ArchivedConflicts, ConflictArchive};
 pub use discard::{DiscardOrder, RUNBOOK, entry_name};
-pub use disk_space::{DiskPressure, DiskSpace, DiskVerdict, SnapshotNeed};
+pub use disk_space::{DiskPressure, DiskSpace, DiskVerdict, EntryRoom, SnapshotNeed};
 pub use histogram::Histogram;
 pub use identity::Identity;
 pub use identity::contradiction::Contradicted;

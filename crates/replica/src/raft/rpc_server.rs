@@ -455,6 +455,9 @@ impl RpcServer {
             Request::Admin(a) => self.handler.admin(a).await.into_response(),
             Request::Probe => Response::Probe(self.probe()),
             Request::DiskSpace => Response::DiskSpace(self.disk_space.get()),
+            Request::DiskSpaceAndSegment => {
+                Response::DiskSpaceAndSegment(self.disk_space.get(), self.log.segment_bytes())
+            }
             Request::Metadata(known) => self.witness_metadata.respond(
                 known,
                 self.probe().applied,
@@ -602,7 +605,9 @@ impl RpcServer {
                 } => {
                     let (Ok(room), message) = message else { return Ok(()) };
                     let Some(m) = message? else { return Ok(()) };
+                    let bytes = m.len() as u64;
                     let mut request = decode_append(m)?;
+                    self.disk_space.take_for_entries(request.entries.len() as u64, bytes).await;
                     for entry in &mut request.entries {
                         if let EntryPayload::Normal(batch) = &mut entry.payload {
                             batch.compute_checksum().await;

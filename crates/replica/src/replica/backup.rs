@@ -94,6 +94,13 @@ impl Backup {
 
     /// Reads the next bytes from `offset`. Returns no bytes at the end.
     pub async fn read(&self, offset: u64) -> io::Result<Bytes> {
+        // The snapshots of later shards wait for their turn.
+        for (snapshot, _) in &self.shards {
+            if let Source::Local { pin, .. } = &snapshot.source {
+                pin.note_read();
+            }
+        }
+
         let some =
             |bytes: &Bytes, at: u64| Ok(bytes.slice(at as usize..bytes.len().min(at as usize + READ_BYTES)));
         let Some(mut at) = offset.checked_sub(self.head.len() as u64) else {
@@ -121,7 +128,7 @@ pub(crate) enum Source {
         snapshots: SnapshotStore,
         file: SnapshotFile,
         executor: Rc<dyn Executor>,
-        _pin: Pin,
+        pin: Pin,
     },
     /// On the shard's leader, because this node does not host the shard. The snapshot is identified by its index.
     Remote(super::Replica, Rc<u64>),
@@ -145,7 +152,7 @@ impl PinnedSnapshot {
     /// # Errors
     /// If the snapshot is on another node, or cannot be read.
     pub fn into_chunks(self) -> io::Result<impl FnMut() -> io::Result<Option<Bytes>> + use<>> {
-        let Source::Local { snapshots, file, _pin: pin, .. } = self.source else {
+        let Source::Local { snapshots, file, pin, .. } = self.source else {
             return Err(io::ErrorKind::NotFound.into());
         };
         let mut reader = snapshots.reader(&file)?;

@@ -295,7 +295,7 @@ impl Replica {
         Ok(PinnedSnapshot {
             last,
             bytes: file.bytes,
-            source: Source::Local { snapshots, file, executor, _pin: pin },
+            source: Source::Local { snapshots, file, executor, pin },
         })
     }
 

@@ -137,6 +137,8 @@ pub(crate) enum Request {
     EntryState(u64),
     /// Only for binaries that support cluster version 9.
     Search(SearchRequest),
+    /// Like `DiskSpace`, with the segment size. Only for binaries that support cluster version 9.
+    DiskSpaceAndSegment,
 }
 
 impl Request {
@@ -380,6 +382,7 @@ pub(crate) enum Response {
     LastPurged((u64, u64)),
     EntryState(Answer),
     Search(SearchResponse),
+    DiskSpaceAndSegment(Option<DiskSpace>, u64),
 }
 
 /// The leader's response to a read index request.

@@ -116,8 +116,10 @@ fn start_without_room(seed: u64) -> Vec<Violation> {
     let mut host = Host::new(seed, Settings::default());
     assert!((0..10).all(|key| host.write(key)));
     host.c.crash(1);
-    let unfinished = Op::Create { path: "data/snapshots/unfinished.tmp".into(), len: 8 * MB };
-    host.disk.apply(&[unfinished]).expect("the disk has no limit yet");
+    let unneeded = ["data/snapshots/unfinished.tmp", "data/log/spare-1"];
+    host.disk
+        .apply(&unneeded.map(|path| Op::Create { path: path.into(), len: 4 * MB }))
+        .expect("the disk has no limit yet");
     host.disk.set_capacity(Some(host.disk.used()));
 
     host.c.start_with(1, &[("segment-size", "64mb")]);
@@ -125,6 +127,13 @@ fn start_without_room(seed: u64) -> Vec<Violation> {
     host.client = host.c.connect(1);
     let is_serving = host.c.is_running(1) && host.succeeds(&[b"RENAME", b"9", b"10"]) && host.write(0);
     host.check(is_serving, "a node does not start on a full disk");
+    let largest = host
+        .disk
+        .list("data/log")
+        .iter()
+        .map(|name| host.disk.read(format!("data/log/{name}")).map_or(0, |file| file.len()))
+        .max();
+    host.check(largest == Some(2 << 20), "the segments do not take a third of the space of both files");
     host.found
 }
 
@@ -195,7 +204,54 @@ fn burst_of_deletions(seed: u64) -> Vec<Violation> {
     found
 }
 
-/// A follower with a full disk has missed some entries. It takes them when a majority needs it.
+/// A follower with a full disk has missed more than it can store, and another node fails.
+fn backlog_without_room(seed: u64) -> Vec<Violation> {
+    let (mut c, disks) = three_nodes(seed);
+    let leader = c.leader().expect("a leader");
+    let (full, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    leave_free(&disks[full - 1], MB / 2);
+    c.run_for(2 * SECOND);
+    let mut client = c.connect(leader);
+    for _ in 0..100 {
+        assert_eq!(
+            c.call(&mut client, &[b"SET", b"key", &[b'x'; 30_000]], SECOND).expect("a reply").as_error(),
+            None
+        );
+    }
+
+    c.crash(third);
+    c.run_for(10 * SECOND);
+    if !c.is_running(full) {
+        return vec![Violation { promise: Promise::Heals, what: format!("node {full}: {:?}", c.exit(full)) }];
+    }
+    c.start(third);
+    disks[full - 1].set_capacity(None);
+    assert!(c.wait_until_equal_digests(30 * SECOND));
+    Vec::new()
+}
+
+/// The part of the reserve that only the log may use is 10 MB on this disk. Once writes are refused, a snapshot may use it too.
+#[test]
+fn a_snapshot_frees_a_disk_with_a_large_reserve() {
+    let mut host = Host::new(0, Settings::default());
+    assert!((0..60).all(|key| host.write(key)) && host.succeeds(&[b"SAVE"]));
+    host.disk
+        .apply(&[Op::Create { path: "data/other".into(), len: 400 * MB }])
+        .expect("the disk has no limit yet");
+    host.c.run_for(SECOND);
+    for _ in 0..3 {
+        leave_free(&host.disk, 4 * MB);
+        host.c.run_for(SECOND);
+    }
+    let before = host.disk.used();
+    assert!(
+        (10..60).all(|key| host.succeeds(&[b"DEL", key.to_string().as_bytes()])) && host.succeeds(&[b"SAVE"])
+    );
+    host.c.run_for(SECOND);
+    assert!(host.disk.used() + 3 * MB < before);
+}
+
+/// A follower with a full disk has missed a few entries. It takes them when a majority needs it.
 #[test]
 fn a_full_follower_serves_reads_after_another_node_fails() {
     let (mut c, disks) = three_nodes(0);
@@ -272,4 +328,5 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::FullDiskPreventsStart, start_without_room, 1),
     (Bug::HungBackupFillsDisk, hung_backup, 1),
     (Bug::DeletionsFillDisks, burst_of_deletions, 1),
+    (Bug::BacklogFillsDisk, backlog_without_room, 1),
 ];

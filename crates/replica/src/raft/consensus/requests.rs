@@ -132,10 +132,15 @@ impl Consensus {
 
     /// Requests the free space of another member. Returns `None` if it does not report any.
     pub async fn disk_space_of(&self, id: NodeId) -> Option<DiskSpace> {
-        if self.identity.max_level_of(id) < disk_space::SINCE_LEVEL {
-            return None;
-        }
-        match self.call(id, Request::DiskSpace, self.request_timeout(id, PROBE_TIMEOUT)).await {
+        let request = match self.identity.max_level_of(id) {
+            ..disk_space::SINCE_LEVEL => return None,
+            disk_space::SEGMENT_SINCE_LEVEL.. => Request::DiskSpaceAndSegment,
+            _ => Request::DiskSpace,
+        };
+        match self.call(id, request, self.request_timeout(id, PROBE_TIMEOUT)).await {
+            Ok(Response::DiskSpaceAndSegment(space, segment)) => {
+                space.map(|space| DiskSpace { segment: Some(segment), ..space })
+            }
             Ok(Response::DiskSpace(space)) => space,
             _ => None,
         }
