@@ -36,11 +36,17 @@ impl Keyspace {
     }
 
     /// Frees the value of a key that a command has deleted or overwritten.
-    #[inline]
+    #[inline(always)]
     pub(super) fn free_removed(&mut self, value: Value) {
-        if !matches!(value, Value::String(_)) {
-            self.budget.add_steps(count_steps(&value));
-            self.free_lazily(value);
+        match value {
+            Value::String(string) => drop(string),
+            collection => self.free_collection(collection),
         }
+    }
+
+    #[inline(never)]
+    fn free_collection(&mut self, value: Value) {
+        self.budget.add_steps(count_steps(&value));
+        self.free_lazily(value);
     }
 }
