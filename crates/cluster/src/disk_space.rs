@@ -17,6 +17,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The reserve for the log. On a small disk, 10 % of its size is used instead.
 const FREE_MIN: u64 = 512 << 20;
 const NEARLY_FULL: &str = "the disk is nearly full, and the node keeps only the files that it needs. Add space before writes are refused";
+/// A node that is this far behind has missed more than the entries of an election.
+const LAG_ENTRIES_MAX: u64 = 16;
 /// A node learns of a change in the free space of another one within this many checks.
 const STALE_POLLS: u64 = 8;
 /// After this time above the reserve, the hysteresis ends.
@@ -136,7 +138,7 @@ impl Cluster {
             }
             if let Some(room) = verdict.space.filter(|_| is_full) {
                 // The majority may need this node. The log grows slowly now, and only a snapshot frees the space of deleted keys.
-                verdict.refuses_entries = false;
+                verdict.refuses_entries &= self.may_skip_backlog(&liveness);
                 verdict.for_snapshots =
                     verdict.for_snapshots.max(policy.room_beside_slow_log(room.free, queued));
             }
@@ -166,6 +168,21 @@ impl Cluster {
             }
             clock::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Whether this node lags, and the other voters form a majority without it. Its backlog would take the room for deletions.
+    fn may_skip_backlog(&self, liveness: &Liveness) -> bool {
+        let newest = liveness.members.values().filter_map(|member| member.applied).max().unwrap_or(0);
+        let lags = self.view().last.saturating_add(LAG_ENTRIES_MAX) < newest;
+
+        let has_majority = |liveness: &Liveness| {
+            let voters = || liveness.members.values().filter(|member| member.is_voter);
+            2 * voters().filter(|member| member.id != self.node_id() && !member.is_down).count()
+                > voters().count()
+        };
+        let placed = self.inner.placed();
+        lags && has_majority(liveness)
+            && placed.iter().all(|(_, view)| has_majority(&liveness.with_voters(&view.voters)))
     }
 
     /// A leader cannot stop its log and fall behind, so it transfers leadership to a voter with free space.

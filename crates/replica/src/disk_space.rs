@@ -2,6 +2,7 @@
 //! space, and client writes are refused while there is still space for the cluster's own entries.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -153,14 +154,21 @@ impl LocalDiskSpace {
     }
 
     /// Waits until the log has room for `count` entries from the leader, which take `bytes` in their message.
-    pub(crate) async fn take_for_entries(&self, count: u64, bytes: u64) {
+    ///
+    /// Fails if the next checks of the disk find none. The caller then drops the message and its connection, because the leader sends it again.
+    pub(crate) async fn take_for_entries(&self, count: u64, bytes: u64) -> io::Result<()> {
+        const ATTEMPTS: u32 = 10;
         /// An upper bound of what the log adds to an entry.
         const OVERHEAD_BYTES: u64 = 128;
         let needed = bytes + count * OVERHEAD_BYTES;
         let try_take = || self.state().verdict.for_entries.as_mut().is_none_or(|room| room.take(needed));
-        while count > 0 && !try_take() && !is_injected(Bug::BacklogFillsDisk) {
+        for _ in 0..ATTEMPTS {
+            if count == 0 || try_take() || is_injected(Bug::BacklogFillsDisk) {
+                return Ok(());
+            }
             clock::sleep(POLL_INTERVAL).await;
         }
+        Err(io::Error::new(io::ErrorKind::StorageFull, "the disk has no room for the leader's entries"))
     }
 }
 
@@ -207,6 +215,17 @@ mod tests {
         assert!(!room.take(31) && room.take(30) && !room.take(1));
         let mut room = EntryRoom { total: 10, single: 30 };
         assert!(room.take(6) && !room.take(5) && room.take(4));
+    }
+
+    #[tokio::test]
+    async fn entries_do_not_wait_for_room_for_good() {
+        let disk = LocalDiskSpace::default();
+        disk.set(DiskVerdict {
+            for_entries: Some(EntryRoom { total: 0, single: 0 }),
+            ..DiskVerdict::default()
+        });
+        assert!(disk.take_for_entries(0, 50).await.is_ok(), "a heartbeat");
+        assert!(disk.take_for_entries(1, 50).await.is_err());
     }
 
     #[test]

@@ -230,6 +230,35 @@ fn backlog_without_room(seed: u64) -> Vec<Violation> {
     Vec::new()
 }
 
+/// A follower with a full disk leaves its backlog alone while the others form a majority, so that deletions remain possible.
+#[test]
+fn a_backlog_does_not_take_the_room_for_deletions() {
+    let settings = Settings::default().with("segment-size", "1mb").with("disk-free-min", "8mb");
+    let mut c = SimCluster::with(0, 3, settings);
+    let leader = c.leader().expect("a leader");
+    let [full, third] = [leader % 3 + 1, (leader + 1) % 3 + 1].map(|n| {
+        let machine = c.machine(n);
+        c.world().disk(machine)
+    });
+    leave_free(&full, MB + MB / 2);
+    c.run_for(2 * SECOND);
+    let mut client = c.connect(leader);
+    for _ in 0..100 {
+        assert_eq!(
+            c.call(&mut client, &[b"SET", b"key", &[b'x'; 30_000]], SECOND).expect("a reply").as_error(),
+            None
+        );
+    }
+    let before = full.used();
+
+    for _ in 0..5 {
+        leave_free(&third, 6 * MB);
+        c.run_for(2 * SECOND);
+    }
+    assert!(c.call(&mut client, &[b"INCR", b"n"], SECOND).expect("a reply").as_error().is_some());
+    assert!(full.used() < before + MB / 2);
+}
+
 /// The part of the reserve that only the log may use is 10 MB on this disk. Once writes are refused, a snapshot may use it too.
 #[test]
 fn a_snapshot_frees_a_disk_with_a_large_reserve() {
