@@ -16,6 +16,8 @@ use crate::membership::Cluster;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The reserve for the log. On a small disk, 10 % of its size is used instead.
 const FREE_MIN: u64 = 512 << 20;
+/// A follower leaves this much for the control files of the log.
+const SMALL_FILES_BYTES: u64 = 32 << 10;
 const NEARLY_FULL: &str = "the disk is nearly full, and the node keeps only the files that it needs. Add space before writes are refused";
 /// A node that is this far behind has missed more than the entries of an election.
 const LAG_ENTRIES_MAX: u64 = 16;
@@ -45,18 +47,8 @@ impl Policy {
         (reserve / 4).max(self.segment).min(reserve)
     }
 
-    /// The entries that a follower accepts until its next check. `in_log` bytes fit into the segments that it has.
-    fn room_for_entries(self, free: u64, in_log: u64) -> EntryRoom {
-        EntryRoom {
-            // The entries that it has accepted before may not be in the log yet.
-            total: (in_log + room_for_log(free, self.segment)) / 2,
-            // A large entry begins a segment, and the one after it is preallocated at once.
-            single: free.saturating_sub(2 * self.segment),
-        }
-    }
-
     /// The bytes that snapshots may write while writes are refused.
-    fn room_beside_slow_log(self, free: u64, queued: u64) -> u64 {
+    fn room_beside_log(self, free: u64, queued: u64) -> u64 {
         free.saturating_sub(self.segment + self.segment / 4 + queued)
     }
 
@@ -116,9 +108,10 @@ impl Cluster {
     pub async fn watch_disk(self, disk: Arc<dyn Disk>, config: Config) {
         let consensus = self.consensus();
         let (mut reported, mut relaxed_at, mut below_at) = ((false, false), Instant::now(), Instant::now());
+
         loop {
             let (tx, rx) = oneshot::channel();
-            let need = consensus.snapshot_need();
+            let (need, log) = (consensus.snapshot_need(), consensus.log().room());
             disk.space(consensus.identity().dir(), Box::new(move |space| _ = tx.send(space)));
             let space = rx.await.unwrap_or(None);
 
@@ -134,13 +127,14 @@ impl Cluster {
             let liveness = self.liveness_with(verdict.space);
             let is_full = liveness.is_out_of_space() || self.placed_shard_is_out_of_space(&liveness);
             if let Some(room) = verdict.space.filter(|room| room.is_short) {
-                verdict.for_entries = Some(policy.room_for_entries(room.free, consensus.log().room()));
+                let free = room.free.saturating_sub(queued + SMALL_FILES_BYTES);
+                verdict.for_entries = Some(EntryRoom { free, log });
             }
+
             if let Some(room) = verdict.space.filter(|_| is_full) {
-                // The majority may need this node. The log grows slowly now, and only a snapshot frees the space of deleted keys.
+                // The majority may need this node, and only a snapshot frees the space of deleted keys.
                 verdict.refuses_entries &= self.may_skip_backlog(&liveness);
-                verdict.for_snapshots =
-                    verdict.for_snapshots.max(policy.room_beside_slow_log(room.free, queued));
+                verdict.for_snapshots = verdict.for_snapshots.max(policy.room_beside_log(room.free, queued));
             }
             consensus.set_disk_space(verdict);
 

@@ -16,6 +16,7 @@
 //! - `group_commit`: one write and one fsync for the records of all shards.
 //! - `shard`: the in-memory index and entry cache of one shard.
 //! - `commit_marks`: the stored commit index of each shard.
+//! - `room`: the disk space that further appends may take.
 //! - `state`: all in-memory state, under one lock. LSNs are assigned here.
 //! - `read`: reading entries back from segments.
 //! - `scan`, `recover`: crash recovery and corruption detection.
@@ -34,6 +35,7 @@ mod recover;
 mod repair;
 mod replace;
 mod report;
+mod room;
 mod run_file;
 mod salvage;
 mod scan;
@@ -50,6 +52,7 @@ pub use log::{Log, PendingRead};
 pub use options::{Durability, Options};
 pub use repair::{DamagedEntry, Patch, Remedy, correct_one_byte, find_payload};
 pub use report::{Damage, OpenError, Recovery, Stats};
+pub use room::{Appends, LogRoom};
 pub use salvage::{SalvagedEntry, salvage, salvage_all};
 pub use scrub::{ControlFileCheck, SegmentCheck};
 pub use segment::is_spare;

@@ -17,6 +17,7 @@ use crate::read::IncrementalRead;
 use crate::record::{Record, RecordType};
 use crate::recover::{Recovered, recover};
 use crate::report::{OpenError, Recovery, Stats};
+use crate::room::LogRoom;
 use crate::scrub::{ControlFileCheck, SegmentCheck};
 use crate::segment::{SEGMENT_HEADER_BYTES, Segment, SegmentId, path_of, spare_number};
 use crate::shard::Shard;
@@ -242,8 +243,8 @@ impl Log {
         self.shared.direct_io.store(direct_io, Ordering::Relaxed);
     }
 
-    /// The bytes that can be appended without taking more disk space.
-    pub fn room(&self) -> u64 {
+    /// The state from which the disk space for further appends follows.
+    pub fn room(&self) -> LogRoom {
         self.shared.state().room()
     }
 

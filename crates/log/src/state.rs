@@ -16,6 +16,7 @@ use crate::group_commit::{ControlOp, Group, Roll, SubmitContext, Writer};
 use crate::options::{Durability, Options};
 use crate::record::{Record, RecordType, StartMark};
 use crate::report::{Damage, Stats};
+use crate::room::LogRoom;
 use crate::run_file::{RunFile, Suspicion};
 use crate::segment::{SEGMENT_HEADER_BYTES, Segment, SegmentId, spare_path};
 use crate::shard::{Location, Shard};
@@ -457,15 +458,18 @@ impl LogState {
         Some((SegmentId { number: self.next_number, run: self.run.number }, self.spares.pop()))
     }
 
-    /// The bytes that can be appended before the log needs another segment from the file system.
-    pub(crate) fn room(&self) -> u64 {
-        let (size, half) = (self.options.segment_bytes, self.options.segment_bytes / 2);
-        let used = self.segments.back().map_or(size, |last| last.offset(self.end));
-        // An entry that does not fit leaves the rest of the current segment unused.
-        if self.prepared.is_some() {
-            half - SEGMENT_HEADER_BYTES.min(half)
-        } else {
-            half.saturating_sub(used)
+    pub(crate) fn room(&self) -> LogRoom {
+        let size = self.options.segment_bytes;
+        let end = self.segments.back().map_or(size, |last| last.offset(self.end));
+        let unwritten = self.segments.iter().rev().take_while(|segment| segment.first > self.written).count();
+        // Queued records take space of their own only beyond the preallocated size of their segment.
+        let may_extend = unwritten > 0 || end > size;
+        let extension = if may_extend { self.stats.bytes_pending } else { 0 };
+        LogRoom {
+            segment_bytes: size,
+            used: end.saturating_sub(SEGMENT_HEADER_BYTES),
+            is_prepared: self.prepared.is_some() && unwritten == 0,
+            unallocated: unwritten as u64 * size + extension,
         }
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use quorate_env::clock;
 use quorate_inject::{Bug, is_injected};
+use quorate_log::{Appends, LogRoom};
 use serde::{Deserialize, Serialize};
 
 /// The cluster version from which nodes answer requests for their free space (R86).
@@ -77,23 +78,13 @@ pub struct DiskVerdict {
     pub for_entries: Option<EntryRoom>,
 }
 
-/// The bytes of entries that a follower may accept until the next check of its disk.
+/// The space that entries and snapshots share until the next check of the disk.
 #[derive(Debug, Clone, Copy)]
 pub struct EntryRoom {
-    /// In any number of messages.
-    pub total: u64,
-    /// Or else in a single one. A large entry that fits must not block the log.
-    pub single: u64,
-}
-
-impl EntryRoom {
-    fn take(&mut self, bytes: u64) -> bool {
-        let fits = bytes <= self.total.max(self.single);
-        if fits {
-            *self = Self { total: self.total.saturating_sub(bytes), single: 0 };
-        }
-        fits
-    }
+    /// The free bytes that no snapshot has taken.
+    pub free: u64,
+    /// The log, as it was before the disk was measured.
+    pub log: LogRoom,
 }
 
 /// The space that the next snapshots of all shards need.
@@ -118,6 +109,28 @@ struct State {
     estimates: BTreeMap<u32, u64>,
     written: u64,
     taken: u64,
+    /// The entries accepted since the last verdict.
+    accepted: Appends,
+    /// Those accepted in the period before it. They may not have reached the log when the disk was measured.
+    accepted_before: Appends,
+}
+
+impl State {
+    /// Whether the disk has room for the accepted entries, for `entries`, and for `snapshot_bytes` beside them.
+    fn has_room(&self, entries: Appends, snapshot_bytes: u64) -> bool {
+        let entries = self.accepted_before.and(self.accepted).and(entries);
+        self.verdict
+            .for_entries
+            .is_none_or(|room| room.log.disk_needed(entries) + snapshot_bytes <= room.free)
+    }
+
+    fn take_for_entries(&mut self, entries: Appends) -> bool {
+        let fits = self.has_room(entries, 0);
+        if fits {
+            self.accepted = self.accepted.and(entries);
+        }
+        fits
+    }
 }
 
 impl LocalDiskSpace {
@@ -134,7 +147,9 @@ impl LocalDiskSpace {
     }
 
     pub(crate) fn set(&self, verdict: DiskVerdict) {
-        self.state().verdict = verdict;
+        let mut state = self.state();
+        state.verdict = verdict;
+        state.accepted_before = std::mem::take(&mut state.accepted);
     }
 
     pub(crate) fn set_estimate(&self, shard: u32, bytes: u64) {
@@ -158,10 +173,7 @@ impl LocalDiskSpace {
     /// Fails if the next checks of the disk find none. The caller then drops the message and its connection, because the leader sends it again.
     pub(crate) async fn take_for_entries(&self, count: u64, bytes: u64) -> io::Result<()> {
         const ATTEMPTS: u32 = 10;
-        /// An upper bound of what the log adds to an entry.
-        const OVERHEAD_BYTES: u64 = 128;
-        let needed = bytes + count * OVERHEAD_BYTES;
-        let try_take = || self.state().verdict.for_entries.as_mut().is_none_or(|room| room.take(needed));
+        let try_take = || self.state().take_for_entries(Appends::new(count, bytes));
         for _ in 0..ATTEMPTS {
             if count == 0 || try_take() || is_injected(Bug::BacklogFillsDisk) {
                 return Ok(());
@@ -188,10 +200,14 @@ impl SnapshotSpace {
         let mut state = self.disk.state();
         let total = self.bytes + bytes;
         let is_limited = state.verdict.space.is_some() && total > SMALL_SNAPSHOT_BYTES;
-        if is_limited && bytes > state.verdict.for_snapshots && !is_injected(Bug::SnapshotFillsDisk) {
+        let fits = bytes <= state.verdict.for_snapshots && state.has_room(Appends::default(), bytes);
+        if is_limited && !fits && !is_injected(Bug::SnapshotFillsDisk) {
             return false;
         }
         state.verdict.for_snapshots = state.verdict.for_snapshots.saturating_sub(bytes);
+        if let Some(room) = &mut state.verdict.for_entries {
+            room.free = room.free.saturating_sub(bytes);
+        }
         state.written += bytes;
         state.taken += bytes;
         self.bytes = total;
@@ -209,23 +225,47 @@ impl Drop for SnapshotSpace {
 mod tests {
     use super::*;
 
+    const MB: u64 = 1 << 20;
+
+    /// Reports `free` bytes, and an empty segment of 1 MB.
+    fn measure(disk: &LocalDiskSpace, free: u64) {
+        disk.set(DiskVerdict {
+            space: Some(DiskSpace::measured(free, u64::MAX, false)),
+            for_snapshots: free.saturating_sub(MB + MB / 4),
+            for_entries: Some(EntryRoom { free, log: LogRoom::empty(MB) }),
+            ..DiskVerdict::default()
+        });
+    }
+
+    fn accepts(disk: &LocalDiskSpace, bytes: u64) -> bool {
+        disk.state().take_for_entries(Appends::new(1, bytes))
+    }
+
     #[test]
-    fn one_large_entry_takes_all_the_room() {
-        let mut room = EntryRoom { total: 10, single: 30 };
-        assert!(!room.take(31) && room.take(30) && !room.take(1));
-        let mut room = EntryRoom { total: 10, single: 30 };
-        assert!(room.take(6) && !room.take(5) && room.take(4));
+    fn entries_and_snapshots_do_not_get_the_same_bytes() {
+        let disk = Arc::new(LocalDiskSpace::default());
+        measure(&disk, 24 * MB);
+        let mut snapshot = SnapshotSpace::new(disk.clone());
+        assert!(snapshot.take(10 * MB));
+        assert!(!accepts(&disk, 12 * MB) && accepts(&disk, 8 * MB));
+        assert!(!snapshot.take(5 * MB) && snapshot.take(3 * MB));
+    }
+
+    #[test]
+    fn an_entry_keeps_its_space_until_it_is_in_the_log() {
+        let disk = LocalDiskSpace::default();
+        measure(&disk, 300 * MB);
+        assert!(accepts(&disk, 1000) && accepts(&disk, 200 * MB) && !accepts(&disk, 200 * MB));
+        measure(&disk, 300 * MB);
+        assert!(!accepts(&disk, 200 * MB) && accepts(&disk, 1000));
     }
 
     #[tokio::test]
     async fn entries_do_not_wait_for_room_for_good() {
         let disk = LocalDiskSpace::default();
-        disk.set(DiskVerdict {
-            for_entries: Some(EntryRoom { total: 0, single: 0 }),
-            ..DiskVerdict::default()
-        });
-        assert!(disk.take_for_entries(0, 50).await.is_ok(), "a heartbeat");
-        assert!(disk.take_for_entries(1, 50).await.is_err());
+        measure(&disk, 0);
+        assert!(disk.take_for_entries(0, MB).await.is_ok(), "a heartbeat");
+        assert!(disk.take_for_entries(1, MB).await.is_err());
     }
 
     #[test]

@@ -607,12 +607,12 @@ impl RpcServer {
                     let Some(m) = message? else { return Ok(()) };
                     let bytes = m.len() as u64;
                     let mut request = decode_append(m)?;
-                    self.disk_space.take_for_entries(request.entries.len() as u64, bytes).await?;
                     for entry in &mut request.entries {
                         if let EntryPayload::Normal(batch) = &mut entry.payload {
                             batch.compute_checksum().await;
                         }
                     }
+                    self.disk_space.take_for_entries(request.entries.len() as u64, bytes).await?;
                     self.check_run(from)?;
                     self.history.check_append(leader.as_ref(), &request)?;
                     room.send(request);
