@@ -3,6 +3,9 @@
 
 use crate::segment::SEGMENT_HEADER_BYTES;
 
+/// Room for the records that are not entries: the start of a segment, truncations and purges.
+const OTHER_RECORDS_BYTES: u64 = 16 << 10;
+
 /// Entries that are about to be appended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Appends {
@@ -52,8 +55,7 @@ impl LogRoom {
     #[must_use]
     pub fn disk_needed(self, appends: Appends) -> u64 {
         let size = self.segment_bytes;
-        // Start records, truncations and purges need room too.
-        let slack = size / 16;
+        let slack = OTHER_RECORDS_BYTES.min(size / 16);
         let capacity = size.saturating_sub(SEGMENT_HEADER_BYTES);
         let bytes = appends.bytes + slack;
 

@@ -62,6 +62,6 @@ fn appends_take_no_more_disk_space_than_stated() {
 fn an_entry_that_fits_its_segment_needs_only_the_next_one() {
     let needed =
         |count, bytes: u64| LogRoom::empty(64 << 20).disk_needed(Appends::new(count, bytes << 20)) >> 20;
-    assert_eq!([needed(1, 20), needed(1, 50), needed(1000, 50)], [0, 64, 64]);
-    assert_eq!(needed(1, 500), 500 + 4 + 128);
+    assert_eq!([needed(1, 31), needed(1, 50), needed(1000, 50)], [0, 64, 64]);
+    assert_eq!(needed(1, 500), 500 + 128);
 }

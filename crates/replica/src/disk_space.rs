@@ -18,7 +18,7 @@ pub(crate) const SEGMENT_SINCE_LEVEL: u16 = 9;
 /// How often a paused replication connection checks whether it may resume.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A snapshot of this size is always tried. It may be that of a witness, or replace a large one.
+/// A snapshot of this size is tried unless accepted entries need the space. It may be that of a witness, or replace a large one.
 const SMALL_SNAPSHOT_BYTES: u64 = 64 << 10;
 
 /// The free space on a node's disk.
@@ -124,6 +124,13 @@ impl State {
             .is_none_or(|room| room.log.disk_needed(entries) + snapshot_bytes <= room.free)
     }
 
+    /// Whether accepted entries may still make the log allocate a segment.
+    fn has_promised_space(&self) -> bool {
+        let entries = self.accepted_before.and(self.accepted);
+        entries != Appends::default()
+            && self.verdict.for_entries.is_some_and(|room| room.log.disk_needed(entries) > 0)
+    }
+
     fn take_for_entries(&mut self, entries: Appends) -> bool {
         let fits = self.has_room(entries, 0);
         if fits {
@@ -199,9 +206,13 @@ impl SnapshotSpace {
     pub(crate) fn take(&mut self, bytes: u64) -> bool {
         let mut state = self.disk.state();
         let total = self.bytes + bytes;
-        let is_limited = state.verdict.space.is_some() && total > SMALL_SNAPSHOT_BYTES;
-        let fits = bytes <= state.verdict.for_snapshots && state.has_room(Appends::default(), bytes);
-        if is_limited && !fits && !is_injected(Bug::SnapshotFillsDisk) {
+        let leaves_room = state.has_room(Appends::default(), bytes);
+        let fits = if total <= SMALL_SNAPSHOT_BYTES {
+            leaves_room || !state.has_promised_space()
+        } else {
+            leaves_room && (bytes <= state.verdict.for_snapshots || state.verdict.space.is_none())
+        };
+        if !fits && !is_injected(Bug::SnapshotFillsDisk) {
             return false;
         }
         state.verdict.for_snapshots = state.verdict.for_snapshots.saturating_sub(bytes);
@@ -249,6 +260,15 @@ mod tests {
         assert!(snapshot.take(10 * MB));
         assert!(!accepts(&disk, 12 * MB) && accepts(&disk, 8 * MB));
         assert!(!snapshot.take(5 * MB) && snapshot.take(3 * MB));
+    }
+
+    #[test]
+    fn a_small_snapshot_yields_only_to_accepted_entries() {
+        let disk = Arc::new(LocalDiskSpace::default());
+        measure(&disk, 0);
+        assert!(accepts(&disk, 1000) && SnapshotSpace::new(disk.clone()).take(1000));
+        measure(&disk, MB);
+        assert!(accepts(&disk, MB / 2) && !SnapshotSpace::new(disk).take(1000));
     }
 
     #[test]

@@ -49,7 +49,7 @@ use crate::transport::shutdown::Shutdown;
 use crate::transport::{
     Class, Hello, JOIN_BYTES_MAX, Keyring, Peers, Pipe, decode_append, encode_append_reply,
 };
-use crate::types::{LogId, NodeId, TypeConfig, Vote, log_id, term_of};
+use crate::types::{Entry, LogId, NodeId, TypeConfig, Vote, log_id, term_of};
 
 /// The maximum number of responses queued for one peer.
 const RESPONSES_MAX: usize = 1024;
@@ -612,7 +612,8 @@ impl RpcServer {
                             batch.compute_checksum().await;
                         }
                     }
-                    self.disk_space.take_for_entries(request.entries.len() as u64, bytes).await?;
+                    let (count, bytes) = entries_to_write(&self.log, self.shard, &request.entries, bytes);
+                    self.disk_space.take_for_entries(count, bytes).await?;
                     self.check_run(from)?;
                     self.history.check_append(leader.as_ref(), &request)?;
                     room.send(request);
@@ -733,6 +734,22 @@ impl RpcServer {
             let _ = self.raft.append_entries(request).await;
         }
     }
+}
+
+/// The number and the bytes of those entries of a message that the log lacks. A new leader also sends entries that a follower has.
+fn entries_to_write(log: &Log, shard: ShardId, entries: &[Entry], message_bytes: u64) -> (u64, u64) {
+    let is_held = |entry: &&Entry| match log.term_of(shard, entry.log_id.index) {
+        Some(term) => term == term_of(&entry.log_id),
+        None => log.state(shard).purged.is_some_and(|(purged, _)| entry.log_id.index <= purged),
+    };
+    let (mut count, mut bytes) = (entries.len() as u64, message_bytes);
+    for entry in entries.iter().take_while(is_held) {
+        count -= 1;
+        if let EntryPayload::Normal(batch) = &entry.payload {
+            bytes = bytes.saturating_sub(batch.bytes.len() as u64);
+        }
+    }
+    (count, bytes)
 }
 
 /// openraft ends the stream after an error.

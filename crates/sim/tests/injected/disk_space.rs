@@ -300,6 +300,26 @@ fn a_full_follower_serves_reads_after_another_node_fails() {
     assert_eq!(c.call(&mut client, &[b"GET", b"n"], 20 * SECOND).expect("a reply").as_error(), None);
 }
 
+/// A new leader sends the last entry again. It is larger than the free space of a follower, which has it already.
+#[test]
+fn a_full_follower_needs_no_room_for_entries_that_it_has() {
+    let (mut c, disks) = three_nodes(0);
+    let leader = c.leader().expect("a leader");
+    let (full, third) = (leader % 3 + 1, (leader + 1) % 3 + 1);
+    let mut client = c.connect(third);
+    assert_eq!(
+        c.call(&mut client, &[b"SET", b"key", &vec![b'x'; 400_000]], SECOND).expect("a reply").as_error(),
+        None
+    );
+    leave_free(&disks[full - 1], MB / 2);
+    c.run_for(2 * SECOND);
+
+    c.crash(leader);
+    c.run_for(10 * SECOND);
+    let mut client = c.connect(full);
+    assert_eq!(c.call(&mut client, &[b"STRLEN", b"key"], 20 * SECOND).expect("a reply").as_error(), None);
+}
+
 /// Another program fills the disk of one follower. The others drop the log that it lacks, and it catches up when it has room.
 #[test]
 fn a_full_follower_does_not_fill_the_other_disks() {
