@@ -158,6 +158,18 @@ def test_a_lone_client_gets_no_more_memory_than_the_host_has_left(make_cluster):
     assert int(node.info("memory")["used_memory_peak"]) < 300 * MB
 
 
+def test_a_reply_leaves_room_for_memory_that_is_not_counted(make_cluster):
+    node = make_cluster(["shards=1", "write-timeout=120000"]).start(1).nodes[0]
+    with node.connect(timeout=120) as c:
+        for key, megabytes in [("ballast", 250), ("k", 40)]:
+            c.call("SETBIT", key, megabytes * MB * 8 - 1, 1)
+        used = int(node.info("memory")["used_memory"])
+        c.call("CONFIG", "SET", "host-memory", used + 60 * MB)
+        assert "no memory for so large a reply" in str(c.pipeline([("MGET", "k")])[0])[:200]
+        c.call("CONFIG", "SET", "host-memory", used + 120 * MB)
+        assert len(c.call("MGET", "k")[0]) == 40 * MB
+
+
 def test_a_cache_whose_maxmemory_is_near_the_host_evicts(make_cluster):
     node = make_cluster(["shards=1", "host-memory=400mb", "maxmemory=370mb", "maxmemory-policy=allkeys-lru"]).start(1).nodes[0]
     with node.connect(timeout=120) as c:

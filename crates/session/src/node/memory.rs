@@ -21,6 +21,8 @@ const CONNECTION_BYTES: usize = 4 << 10;
 const STEP_BYTES: usize = 4 << 10;
 /// The buffers of a few large requests, and the freed pages that the allocator keeps, take about this much on a host of any size.
 const HOST_RESERVE_BYTES_MIN: u64 = 256 << 20;
+/// The part of the reserve that buffers leave too. The program and the freed pages are resident, but not counted as in use.
+const UNCOUNTED_BYTES_MAX: u64 = 128 << 20;
 
 /// The bytes in use that do not count towards `maxmemory`, because eviction would not free them: the queues to other nodes and to the disk,
 /// the log's memory, and `startup`. Excluding the last makes a small limit apply to the data. Client buffers count, as in Redis.
@@ -86,7 +88,8 @@ fn host_reserve(host: u64, maxmemory: u64) -> u64 {
 pub(crate) fn watch_host(budget: &Budget, process: &Process, config: Config) {
     let (in_use, detected) = (process.memory, process.host_memory);
     budget.watch_host(move |more| {
-        host_memory(&config, detected).is_none_or(|host| in_use().saturating_add_signed(more) <= host)
+        let usable = |host: u64| host - UNCOUNTED_BYTES_MAX.min(host / 10);
+        host_memory(&config, detected).is_none_or(|host| in_use().saturating_add_signed(more) <= usable(host))
     });
 }
 
