@@ -352,6 +352,32 @@ fn a_log_is_damaged_while_its_group_has_no_majority(seed: u64) -> Vec<Violation>
     violation(!is_cut, Promise::NoLostAck, "a log was cut although its group had no leader".to_owned())
 }
 
+/// The leader finds that it should add logs only after it has lost its majority. They must not get the lost nodes as voters.
+#[test]
+fn logs_that_are_added_during_a_recovery_have_surviving_voters() {
+    for seed in 0..4 {
+        let mut c = SimCluster::with(seed, 3, Settings::default().with("shard-logs", "separate"));
+        let leader = c.leader().expect("a leader");
+        let (mut client, mut writer, machine) = (c.connect(leader), c.connect(leader), c.machine(leader));
+        c.call(&mut client, &[b"CONFIG", b"SET", b"shards", b"3"], SECOND).expect("a reply");
+        c.world().pause(machine);
+        let lost = Vec::from_iter(c.numbers().filter(|n| *n != leader));
+        let ids = Vec::from_iter(lost.iter().map(|n| c.member_id(*n).expect("a member").to_string()));
+        lost.iter().for_each(|n| c.power_loss(*n));
+        c.run_for(2 * SECOND);
+        c.world().resume(machine);
+        writer.send(&[b"SET", b"k", b"v"]);
+        c.run_for(2 * SECOND);
+
+        let line = [b"QUORATE", &b"RECOVER"[..], b"ACCEPT-LOSS", ids[0].as_bytes(), ids[1].as_bytes()];
+        let mut operator = c.connect(leader);
+        assert_eq!(c.call(&mut operator, &line, 60 * SECOND).expect("a reply").as_error(), None);
+        let leads_all =
+            |c: &SimCluster| c.shards(leader).iter().filter(|(view, _)| view.is_leader).count() == 3;
+        assert!(c.run_until(leads_all, 20 * SECOND), "seed {seed}: {}", c.describe());
+    }
+}
+
 /// The cluster has announced a log, and a majority of its founders is lost before it has a leader.
 #[test]
 fn a_log_without_a_first_leader_is_recovered() {
