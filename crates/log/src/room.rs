@@ -3,8 +3,8 @@
 
 use crate::segment::SEGMENT_HEADER_BYTES;
 
-/// Room for the records that are not entries: the start of a segment, truncations and purges.
-const OTHER_RECORDS_BYTES: u64 = 16 << 10;
+/// Room for the records that nobody announces: the start of a segment, truncations, purges, and the entries of a new leader.
+const OTHER_RECORDS_BYTES: u64 = 256 << 10;
 
 /// Entries that are about to be appended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

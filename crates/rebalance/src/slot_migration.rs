@@ -155,9 +155,9 @@ async fn follow_table(node: &Rc<Gateway>, slot_map: &SlotMap) -> Result<bool, Co
 async fn bootstrap_shard(node: &Rc<Gateway>, slot_map: &SlotMap, wanted: usize) -> Result<(), TxnError> {
     let last = format!("{INITIAL_VOTERS_PREFIX}{}", wanted - 1);
     if !node.replica.with_keyspace(|k| k.metadata().contains_key(&last)) {
-        // Without a majority, the request would wait, and a forced recovery would commit it with the lost nodes as founders.
+        // Without a majority, the request would wait, and could follow a forced recovery with the lost nodes as founders.
         if !node.cluster.consensus().is_current().await {
-            return Err(CONFLICT);
+            return Err(TxnError::Failed(CommandError::fixed("ERR no majority answers")));
         }
         let line = [&b"\0divide"[..], &wanted.to_string().into_bytes(), &node.cluster.initial_members()];
         let answer = node.replica.write_internal(&line).await;

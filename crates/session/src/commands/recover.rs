@@ -109,6 +109,8 @@ async fn accept_loss(
     let (opened, gateway) = (node.cluster.groups().len(), &node.gateway);
     let mut logs = force().await?;
     retry(async || quorate_txn::read_barrier(gateway, [0]).await).await?;
+    // This write follows those that waited for a majority. It fails only where they have failed too.
+    node.replica.write_internal(&[b"PING"]).await;
     // The entries that log 0 has committed just now may announce new logs, whose founders include the lost nodes.
     let founded =
         |k: &Keyspace| k.metadata().keys().filter(|name| name.starts_with(INITIAL_VOTERS_PREFIX)).count();

@@ -88,7 +88,8 @@ fn host_reserve(host: u64, maxmemory: u64) -> u64 {
 pub(crate) fn watch_host(budget: &Budget, process: &Process, config: Config) {
     let (in_use, detected) = (process.memory, process.host_memory);
     budget.watch_host(move |more| {
-        let usable = |host: u64| host - UNCOUNTED_BYTES_MAX.min(host / 10);
+        let usable =
+            |host: u64| host - UNCOUNTED_BYTES_MAX.min(host / 10).min(host_reserve(host, config.maxmemory()));
         host_memory(&config, detected).is_none_or(|host| in_use().saturating_add_signed(more) <= usable(host))
     });
 }

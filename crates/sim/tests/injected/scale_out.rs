@@ -352,22 +352,29 @@ fn a_log_is_damaged_while_its_group_has_no_majority(seed: u64) -> Vec<Violation>
     violation(!is_cut, Promise::NoLostAck, "a log was cut although its group had no leader".to_owned())
 }
 
-/// The leader finds that it should add logs only after it has lost its majority. They must not get the lost nodes as voters.
+/// The leader finds that it should add logs only after it has lost its majority, with or without a valid lease. They must not get the lost nodes as voters.
 #[test]
 fn logs_that_are_added_during_a_recovery_have_surviving_voters() {
-    for seed in 0..4 {
+    for (seed, paused) in (0..8).flat_map(|seed| [(seed, MS), (seed, 2 * SECOND)]) {
         let mut c = SimCluster::with(seed, 3, Settings::default().with("shard-logs", "separate"));
         let leader = c.leader().expect("a leader");
-        let (mut client, mut writer, machine) = (c.connect(leader), c.connect(leader), c.machine(leader));
+        let (mut client, machine) = (c.connect(leader), c.machine(leader));
+        let mut writers = Vec::from_iter((0..12).map(|_| c.connect(leader)));
+        // The leader looks for missing logs at intervals.
+        c.run_for(SECOND + seed as u32 * 25 * MS);
         c.call(&mut client, &[b"CONFIG", b"SET", b"shards", b"3"], SECOND).expect("a reply");
         c.world().pause(machine);
         let lost = Vec::from_iter(c.numbers().filter(|n| *n != leader));
         let ids = Vec::from_iter(lost.iter().map(|n| c.member_id(*n).expect("a member").to_string()));
-        lost.iter().for_each(|n| c.power_loss(*n));
-        c.run_for(2 * SECOND);
+        lost.iter().for_each(|n| c.crash(*n));
+        c.run_for(paused);
         c.world().resume(machine);
-        writer.send(&[b"SET", b"k", b"v"]);
-        c.run_for(2 * SECOND);
+        // These writes make the announcement wait on the node.
+        for writer in &mut writers {
+            writer.send(&[b"SET", b"k", b"v"]);
+            c.run_for(2 * MS);
+        }
+        c.run_for(SECOND);
 
         let line = [b"QUORATE", &b"RECOVER"[..], b"ACCEPT-LOSS", ids[0].as_bytes(), ids[1].as_bytes()];
         let mut operator = c.connect(leader);
