@@ -77,10 +77,11 @@ fn chosen(scenarios: &[Scenario]) -> impl Iterator<Item = &Scenario> {
 fn catching_seed(bug: Bug) -> u64 {
     match bug {
         Bug::ReusedIdentity | Bug::TruncatedSuffixReturns => 1,
-        Bug::CachesOutliveSnapshot | Bug::CommitRecordNotSynced | Bug::SkipFsync => 2,
+        Bug::CachesOutliveSnapshot | Bug::SkipFsync => 2,
         Bug::TruncateCommitted => 3,
         Bug::FoundSnapshotNotSynced => 4,
         Bug::IgnoreFailedFsync => 5,
+        Bug::CommitRecordNotSynced => 6,
         _ => 0,
     }
 }
