@@ -49,7 +49,7 @@ use crate::transport::shutdown::Shutdown;
 use crate::transport::{
     Class, Hello, JOIN_BYTES_MAX, Keyring, Peers, Pipe, decode_append, encode_append_reply,
 };
-use crate::types::{Entry, LogId, NodeId, TypeConfig, Vote, log_id, term_of};
+use crate::types::{Entry, LogId, Membership, NodeId, TypeConfig, Vote, log_id, term_of};
 
 /// The maximum number of responses queued for one peer.
 const RESPONSES_MAX: usize = 1024;
@@ -616,6 +616,13 @@ impl RpcServer {
                     self.disk_space.take_for_entries(count, bytes).await?;
                     self.check_run(from)?;
                     self.history.check_append(leader.as_ref(), &request)?;
+                    for entry in &request.entries[request.entries.len() - count as usize..] {
+                        if let EntryPayload::Membership(membership) = &entry.payload
+                            && Some(entry.log_id) <= request.leader_commit
+                        {
+                            self.check_missing_membership(membership);
+                        }
+                    }
                     room.send(request);
                 }
             }
@@ -705,12 +712,25 @@ impl RpcServer {
         if let Some(last) = snapshot.meta.last_log_id {
             self.history.check_snapshot(leader, header.vote, last).await?;
             self.identity.timeline_guard(from.cluster).check()?;
+            if self.log.state(self.shard).last.is_none_or(|(index, term)| log_id(term, index) < last) {
+                self.check_missing_membership(snapshot.meta.last_membership.membership());
+            }
         }
         self.commit_membership(header.vote, snapshot.meta.last_log_id).await;
         let result = self.raft.install_full_snapshot(header.vote, snapshot).await;
         let answer: Result<_, String> = result.map(|r| r.vote).map_err(|e| e.to_string());
         writer.push(&[&v5::encode(&answer)]);
         writer.flush().await
+    }
+
+    /// Takes note of a membership under which entries were committed that this log lacks. If this node was the only voter, it has lost
+    /// them. It must then catch up before it campaigns, because its own vote would elect it.
+    fn check_missing_membership(&self, membership: &Membership) {
+        if membership.voter_ids().eq([self.identity.node_id()]) {
+            self.trust.distrust();
+            self.raft.runtime_config().elect(false);
+            self.identity.set_distrusted("this node lacks entries that it committed as the only voter");
+        }
     }
 
     /// Commits the membership before a snapshot is installed.

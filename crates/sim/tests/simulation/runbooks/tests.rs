@@ -25,6 +25,12 @@ fn a_takeover_does_not_detach_a_recovered_node() {
     run(62);
 }
 
+/// In this seed, a node is reverted to before a recovery. It then gets a snapshot in which it is the only voter.
+#[test]
+fn an_old_snapshot_does_not_let_a_reverted_node_elect_itself() {
+    run(191);
+}
+
 /// A cluster with one node in west, which has the last host.
 fn cluster(east: usize, has_arbiter: bool) -> Operator {
     let mut operator =
