@@ -46,8 +46,8 @@
 //! must respond, because every new voter was a member first. The remaining risk is that several disks lose fsynced data that includes the
 //! same membership change. A single voter replicates only durable entries (`log_storage.rs`), so a learner never has the longest log.
 //!
-//! A node that has lost its log may receive an old membership from the leader, in which it is the only voter. It takes no floor then,
-//! because it would have to ask only itself.
+//! A node that has lost its log may receive an old membership from the leader, in which it is the only voter. It takes no floor while
+//! that leader is not among the members that it would ask.
 //!
 //! # Logs that a repair has cut
 //!
@@ -338,9 +338,10 @@ impl Consensus {
     async fn poll_voters(&self, trust: &LogTrust) -> Result<Round, Vec<NodeId>> {
         let me = self.identity.node_id();
         let own = log_status(&self.raft, self.identity.run(), trust).await.ok_or_else(|| vec![me])?;
-        // This log may end before the other voters were added. Their leader proves that there are any.
+        // This log may end before the other voters were added. A leader that it does not list cannot be asked.
         let is_alone = own.voters.iter().flatten().all(|id| *id == me);
-        let leader = self.view().leader.filter(|id| *id != me && is_alone && own.doubts.distrusted);
+        let leader =
+            self.view().leader.filter(|id| is_alone && own.doubts.distrusted && !own.members.contains(id));
         if let Some(leader) = leader {
             return Err(vec![leader]);
         }
