@@ -9,7 +9,7 @@ use quorate_cluster::shards::quorum_loss::LostLog;
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::{CommandError, INITIAL_VOTERS_PREFIX, Keyspace, Reply, SlotMap};
-use quorate_replica::{Admin, NodeId, Outcome};
+use quorate_replica::{Admin, Failure, NodeId, Outcome};
 
 use super::count;
 use super::table::Task;
@@ -109,8 +109,7 @@ async fn accept_loss(
     let (opened, gateway) = (node.cluster.groups().len(), &node.gateway);
     let mut logs = force().await?;
     retry(async || quorate_txn::read_barrier(gateway, [0]).await).await?;
-    // This write follows those that waited for a majority. It fails only where they have failed too.
-    node.replica.write_internal(&[b"PING"]).await;
+    retry(async || write_barrier(node).await).await?;
     // The entries that log 0 has committed just now may announce new logs, whose founders include the lost nodes.
     let founded =
         |k: &Keyspace| k.metadata().keys().filter(|name| name.starts_with(INITIAL_VOTERS_PREFIX)).count();
@@ -155,6 +154,15 @@ async fn accept_loss(
         }
     }
     Ok(logs)
+}
+
+/// Waits until log 0 has applied the writes of this node that waited for a majority.
+async fn write_barrier(node: &Node) -> Result<(), CommandError> {
+    let reply = node.replica.write_internal(&[b"PING"]).await;
+    // After these failures an earlier write may still commit. A lock is no reason to wait, because only a later step resolves it.
+    let mut errors =
+        [Failure::NoQuorum, Failure::Unknown, Failure::Overloaded].map(Failure::error).into_iter();
+    errors.find(|error| reply == format!("-{}\r\n", error.text()).as_bytes()).map_or(Ok(()), Err)
 }
 
 /// Gives this node an empty copy of each log that has none (R200). Returns the slot map of those copies.
