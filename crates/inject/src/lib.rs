@@ -275,6 +275,12 @@ bugs! {
     StartsKnownOnceApplied,
     /// A restart makes a node forget that its data directory is an older copy, and only start counts identify its runs (R5).
     RestartForgetsRefusal,
+    /// A distrusted node does not vote after a restart, but reports its log as trusted (R5).
+    RestartHidesDistrust,
+    /// A node campaigns under an old membership that it has received, in which it is the only voter (R5).
+    OldMembershipElectsAlone,
+    /// A restart makes such a node forget the leader that sent the membership (R5).
+    RestartForgetsLaterLeader,
     /// A member that recognizes an older copy refuses it, but does not report that to the copy (R5).
     CopyIsNotInformed,
     /// A node follows a leader whose log lacks entries that the node knows to be committed.

@@ -46,8 +46,9 @@
 //! must respond, because every new voter was a member first. The remaining risk is that several disks lose fsynced data that includes the
 //! same membership change. A single voter replicates only durable entries (`log_storage.rs`), so a learner never has the longest log.
 //!
-//! A node that has lost its log may receive an old membership from the leader, in which it is the only voter. It takes no floor while
-//! that leader is not among the members that it would ask.
+//! A node that has lost its log may receive an old membership in which it is the only voter. That membership may not list the later
+//! voters, even as members. So the node stores who sent it ([`LaterLeader`]), and a round is incomplete without that leader. This ends
+//! when a response has an entry of the leader's term: that log has the membership which elected the leader, so the chain leads on.
 //!
 //! # Logs that a repair has cut
 //!
@@ -79,6 +80,7 @@ use quorate_inject::{Bug, is_injected};
 
 use super::Raft;
 use super::consensus::Consensus;
+use crate::identity::contradiction::LaterLeader;
 use crate::transport::messages::{LogDoubts, LogStatus, Request, Response};
 use crate::types::{LogId, NodeId, TypeConfig, Vote, term_of};
 
@@ -128,6 +130,12 @@ pub(crate) fn required(round: &Round) -> BTreeSet<NodeId> {
     voters.into_iter().chain(members).collect()
 }
 
+/// Whether the responses may lack the membership that has elected a later leader.
+fn precedes(round: &Round, leader: LaterLeader) -> bool {
+    let has_reached_term = |status: &LogStatus| status.last.is_some_and(|last| term_of(&last) >= leader.term);
+    !round.contains_key(&leader.node) && !round.values().any(has_reached_term)
+}
+
 /// Whether two complete rounds came from the same runs of the same nodes.
 pub(crate) fn have_same_runs(first: &Round, second: &Round) -> bool {
     let runs = |round: &Round| round.iter().map(|(id, s)| (*id, s.run)).collect::<Vec<_>>();
@@ -169,7 +177,7 @@ pub(crate) fn greatest_term(round: &Round) -> u64 {
 pub(crate) struct LogTrust {
     /// The doubts that log recovery raised at startup.
     recovered: LogDoubts,
-    /// Another member has reported this run as outdated or a copy.
+    /// Another member has reported this data directory as outdated or a copy, in this run or an earlier one.
     distrusted: AtomicBool,
     trusted: AtomicBool,
     /// Whether the vote is intact, or the term has been raised past anything that a lost vote promised.
@@ -183,7 +191,7 @@ impl LogTrust {
     pub(crate) fn new(doubts: LogDoubts) -> Self {
         Self {
             recovered: doubts,
-            distrusted: AtomicBool::new(false),
+            distrusted: AtomicBool::new(doubts.distrusted && !is_injected(Bug::RestartHidesDistrust)),
             trusted: AtomicBool::new(doubts.is_trusted()),
             vote_known: AtomicBool::new(!doubts.vote),
             floor: Mutex::default(),
@@ -338,19 +346,12 @@ impl Consensus {
     async fn poll_voters(&self, trust: &LogTrust) -> Result<Round, Vec<NodeId>> {
         let me = self.identity.node_id();
         let own = log_status(&self.raft, self.identity.run(), trust).await.ok_or_else(|| vec![me])?;
-        // This log may end before the other voters were added. A leader that it does not list cannot be asked.
-        let is_alone = own.voters.iter().flatten().all(|id| *id == me);
-        let leader =
-            self.view().leader.filter(|id| is_alone && own.doubts.distrusted && !own.members.contains(id));
-        if let Some(leader) = leader {
-            return Err(vec![leader]);
-        }
-
         let mut round = Round::from([(me, own)]);
         loop {
             let missing: Vec<_> = required(&round).into_iter().filter(|id| !round.contains_key(id)).collect();
             if missing.is_empty() {
-                return Ok(round);
+                let unasked = self.identity.later_leader().filter(|leader| precedes(&round, *leader));
+                return unasked.map_or(Ok(round), |leader| Err(vec![leader.node]));
             }
             let ask = |id: NodeId| async move {
                 match self.call(id, Request::LogStatus, REQUEST_TIMEOUT).await {
@@ -503,6 +504,21 @@ mod tests {
         led.get_mut(&3).unwrap().leads = true;
         assert_eq!(floor(1, &led, &led), Err(NoFloor::HasLeader));
         assert!(floor(1, &led, &three()).is_ok());
+    }
+
+    #[test]
+    fn a_later_leader_is_waited_for_until_a_log_has_its_term() {
+        let leader = LaterLeader { term: 5, node: 4 };
+        let alone = |term| Round::from([(1, node(4, term, 10, UNSYNCED))]);
+        assert!(precedes(&alone(4), leader));
+        // That leader may have been removed since, and then never responds.
+        assert!(!precedes(&alone(5), leader) && !precedes(&alone(6), leader));
+
+        let with =
+            |id, term| Round::from_iter(alone(4).into_iter().chain([(id, node(4, term, 12, UNSYNCED))]));
+        assert!(precedes(&with(2, 4), leader));
+        assert!(!precedes(&with(2, 5), leader));
+        assert!(!precedes(&with(4, 4), leader));
     }
 
     #[test]

@@ -34,6 +34,7 @@ use super::witness::WitnessMetadata;
 use crate::clock::Clock;
 use crate::codec::{decode, decode_first, encode, v5};
 use crate::disk_space::LocalDiskSpace;
+use crate::identity::contradiction::LaterLeader;
 use crate::identity::credentials::{Credentials, HelloExtension, Refusal, ShardPrefix};
 use crate::identity::{Identity, RunId, copy_message};
 use crate::runtime::adaptive_timeouts;
@@ -620,7 +621,7 @@ impl RpcServer {
                         if let EntryPayload::Membership(membership) = &entry.payload
                             && Some(entry.log_id) <= request.leader_commit
                         {
-                            self.check_missing_membership(membership);
+                            self.check_missing_membership(membership, request.vote);
                         }
                     }
                     room.send(request);
@@ -713,7 +714,7 @@ impl RpcServer {
             self.history.check_snapshot(leader, header.vote, last).await?;
             self.identity.timeline_guard(from.cluster).check()?;
             if self.log.state(self.shard).last.is_none_or(|(index, term)| log_id(term, index) < last) {
-                self.check_missing_membership(snapshot.meta.last_membership.membership());
+                self.check_missing_membership(snapshot.meta.last_membership.membership(), header.vote);
             }
         }
         self.commit_membership(header.vote, snapshot.meta.last_log_id).await;
@@ -725,12 +726,19 @@ impl RpcServer {
 
     /// Takes note of a membership under which entries were committed that this log lacks. If this node was the only voter, it has lost
     /// them. It must then catch up before it campaigns, because its own vote would elect it.
-    fn check_missing_membership(&self, membership: &Membership) {
-        if membership.voter_ids().eq([self.identity.node_id()]) {
-            self.trust.distrust();
-            self.raft.runtime_config().elect(false);
-            self.identity.set_distrusted("this node lacks entries that it committed as the only voter");
+    fn check_missing_membership(&self, membership: &Membership, sender: Vote) {
+        let was_only_voter = membership.voter_ids().eq([self.identity.node_id()]);
+        if !was_only_voter || is_injected(Bug::OldMembershipElectsAlone) {
+            return;
         }
+
+        self.trust.distrust();
+        self.raft.runtime_config().elect(false);
+
+        // Both are on disk before the log has the membership.
+        let leader = LaterLeader { term: sender.leader_id.term, node: sender.leader_id.voted_for };
+        self.identity.set_distrusted("this node lacks entries that it committed as the only voter");
+        self.identity.store_later_leader(leader);
     }
 
     /// Commits the membership before a snapshot is installed.

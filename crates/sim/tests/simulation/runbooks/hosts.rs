@@ -223,7 +223,9 @@ impl Operator {
                     self.copy_volumes(&self.active());
                 }
             }
-            self.start_shipper(n);
+            if self.has_backups {
+                self.start_shipper(n);
+            }
         }
         if let Some(Err(error)) = self.hosts[n].sim.exit() {
             self.handle_exit(n, &error);

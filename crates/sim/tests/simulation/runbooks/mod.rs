@@ -83,6 +83,8 @@ struct Operator {
     is_interrupted: bool,
     /// New hosts get small disks.
     has_finite_disks: bool,
+    /// Whether nodes that start from now on ship backups.
+    has_backups: bool,
     faults: Faults,
     history: History,
     backups: Backups,
@@ -120,6 +122,7 @@ impl Operator {
             is_interrupted: false,
             has_same_members: false,
             has_finite_disks: false,
+            has_backups: true,
             faults: Faults::default(),
             history: History::new(has_arbiter),
             events: Vec::new(),

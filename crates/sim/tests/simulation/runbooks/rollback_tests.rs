@@ -9,7 +9,7 @@ use quorate_inject::{Bug, inject};
 
 use super::history::WriteId;
 use super::volumes::{Risk, VolumeCopy};
-use super::{MS, Operator, SECOND};
+use super::{EAST, MS, Operator, SECOND};
 
 /// Runs a scenario. The second argument is the bugs that it must catch.
 type Proof = fn(fn(), &[Bug]);
@@ -48,7 +48,9 @@ macro_rules! proofs {
 proofs! {
     an_older_copy_does_not_vote_however_often_it_starts,
     a_short_log_stays_distrusted_until_it_has_caught_up,
+    a_distrusted_majority_elects_the_longest_log_after_a_restart,
     the_first_node_from_before_the_others_joined_stops_and_lists_its_writes,
+    a_node_does_not_elect_itself_by_an_old_membership,
     a_node_keeps_the_writes_that_a_reverted_majority_lacks,
     a_snapshot_does_not_replace_another_history,
     a_follower_takes_a_lost_summary_from_its_leader,
@@ -174,6 +176,25 @@ fn a_short_log_stays_distrusted_until_it_has_caught_up(prove: Proof) {
     prove(scenario, &[Bug::RestartForgetsRefusal]);
 }
 
+fn a_distrusted_majority_elects_the_longest_log_after_a_restart(prove: Proof) {
+    let scenario = || {
+        let mut it = cluster(3, 0, &[]);
+        let [leader, followers @ ..] = it.leader_first();
+        it.copy_volumes(&followers);
+        let write = it.next_write(leader);
+        it.revert_to_last_copies(&followers);
+        followers.iter().for_each(|n| it.start(*n));
+
+        let is_distrusted = |it: &Operator, n: &usize| {
+            it.hosts[*n].sim.with_cluster(&it.world, |it| it.consensus().identity().is_distrusted())
+        };
+        assert!(it.run_until(5 * SECOND, |it| followers.iter().all(|n| is_distrusted(it, n) == Some(true))));
+        it.restart(&[0, 1, 2]);
+        it.assert_has_write(followers[0], write);
+    };
+    prove(scenario, &[Bug::RestartHidesDistrust]);
+}
+
 fn the_first_node_from_before_the_others_joined_stops_and_lists_its_writes(prove: Proof) {
     fn scenario(has_restarted: bool) {
         let mut it = cluster(3, 0, &[]);
@@ -193,6 +214,93 @@ fn the_first_node_from_before_the_others_joined_stops_and_lists_its_writes(prove
     }
     prove(|| scenario(true), &[Bug::CopyIsNotInformed]);
     prove(|| scenario(false), &[Bug::LeaderHistoryUnchecked]);
+}
+
+/// Node 0 was the only voter for a while, and is reverted to before that. The others have compacted their logs up to that time.
+/// Returns when it has their snapshot, and none of the later entries. One of those is the returned write.
+fn receive_old_membership() -> (Operator, WriteId) {
+    let mut it = cluster(3, 0, &[("log-keep-size", "0"), ("follower-log-max", "1mb")]);
+    it.copy_volumes(&[0]);
+    let copy = it.last_copies(&[0]);
+    for n in [1, 2] {
+        let (id, _) = it.hosts[n].member.expect("it has joined");
+        it.expect_removal(&[id]);
+        it.insist(&[0], &format!("QUORATE NODE REMOVE {id}")).expect("all voters run");
+        it.destroy(n);
+    }
+    compact(&mut it, &[0]);
+
+    // A base backup would replace the snapshot of the new nodes.
+    it.has_backups = false;
+    it.join(EAST, 2, 0);
+    assert!(it.run_until(10 * SECOND, |it| it.view(3).is_some_and(|view| view.voters.len() == 3)));
+    it.run_for(SECOND);
+    let write = it.next_write(3);
+    it.kill(0);
+    it.next_write(3);
+    it.restart(&[3, 4]);
+    it.next_write(3);
+
+    it.revert(0, &copy[0].1);
+    it.expect_loss(&copy);
+    it.start(0);
+    let is_alone = |it: &Operator| it.view(0).is_some_and(|view| view.voters.len() == 1);
+    let has_snapshot = (0..100_000).any(|_| {
+        it.world.run_for(MS / 10);
+        is_alone(&it)
+    });
+    assert!(has_snapshot, "{}", it.describe());
+    it.cut_off(&[0], true);
+    (it, write)
+}
+
+fn a_node_does_not_elect_itself_by_an_old_membership(prove: Proof) {
+    fn assert_waits(it: &mut Operator) {
+        let leads = |it: &Operator| it.view(0).is_some_and(|view| view.is_leader);
+        assert!(!it.run_until(5 * SECOND, leads), "{}", it.describe());
+        assert_eq!(it.view(0).expect("it runs").voters.len(), 1);
+    }
+
+    let catches_up = || {
+        let (mut it, write) = receive_old_membership();
+        assert_waits(&mut it);
+        it.restart(&[0]);
+        assert_waits(&mut it);
+
+        it.cut_off(&[], true);
+        it.assert_has_write(0, write);
+    };
+    prove(catches_up, &[Bug::OldMembershipElectsAlone, Bug::RestartForgetsLaterLeader]);
+
+    let is_recovered = || {
+        let (mut it, _) = receive_old_membership();
+        it.stop(0);
+        for page in [0, 4096] {
+            it.disk(0).flip_bit("data/log/votes", page + 20, 3).expect("it has voted");
+        }
+        it.start(0);
+        assert_waits(&mut it);
+
+        [3, 4].into_iter().for_each(|n| it.destroy(n));
+        it.cut_off(&[], true);
+        it.continue_from(0);
+        it.next_write(0);
+    };
+    prove(is_recovered, &[Bug::RestartForgetsLaterLeader]);
+}
+
+/// Writes and saves until the logs of these hosts no longer have their current entries.
+fn compact(it: &mut Operator, hosts: &[usize]) {
+    let end = it.view(hosts[0]).expect("it runs").last;
+    let is_compacted =
+        |it: &Operator| hosts.iter().all(|n| it.view(*n).is_some_and(|view| view.purged > end));
+    let has_compacted = (0..8).any(|_| {
+        it.call(hosts[0], &format!("SET large {}", "x".repeat(2 << 20)));
+        it.events.clear();
+        hosts.iter().for_each(|n| _ = it.call(*n, "SAVE"));
+        it.run_until(5 * SECOND, is_compacted)
+    });
+    assert!(has_compacted, "{}", it.describe());
 }
 
 /// All nodes but the last are reverted while it is down. Returns a write that only it has, and one that all have.
@@ -238,15 +346,7 @@ fn compacted_fork() -> (Operator, WriteId, WriteId) {
     it.run_for(8 * SECOND);
 
     // The log is now longer than the abandoned one. Either node may lead later, so both must compact that far.
-    let end = it.view(0).expect("it runs").last;
-    let is_compacted = |it: &Operator| (0..2).all(|n| it.view(n).is_some_and(|view| view.purged > end));
-    let has_compacted = (0..8).any(|_| {
-        it.call(0, &format!("SET large {}", "x".repeat(2 << 20)));
-        it.events.clear();
-        (0..2).for_each(|n| _ = it.call(n, "SAVE"));
-        it.run_until(5 * SECOND, is_compacted)
-    });
-    assert!(has_compacted, "{}", it.describe());
+    compact(&mut it, &[0, 1]);
 
     it.run_for(SECOND);
     (it, abandoned, common)
