@@ -279,8 +279,14 @@ bugs! {
     RestartHidesDistrust,
     /// A node campaigns under an old membership that it has received, in which it is the only voter (R5).
     OldMembershipElectsAlone,
-    /// A restart makes such a node forget the leader that sent the membership (R5).
-    RestartForgetsLaterLeader,
+    /// A distrusted node elects itself if its log has no other voter (R5).
+    DistrustedVoterElectsAlone,
+    /// After a restart, the single founder of a log no longer asks whether that log has run without it (R5).
+    RestartedFounderElectsAlone,
+    /// The only voter of a log campaigns although another node has led it in a later term (R5).
+    OnlyVoterIgnoresLaterLeader,
+    /// A node accepts a second leader of its term, which a reverted voter has elected (R5).
+    SecondLeaderIsFollowed,
     /// A member that recognizes an older copy refuses it, but does not report that to the copy (R5).
     CopyIsNotInformed,
     /// A node follows a leader whose log lacks entries that the node knows to be committed.
@@ -652,6 +658,8 @@ ProxyRepeatsWrites,
     RecountCountsTwice,
     /// After a crash of the process, a log that is shorter than it was counts as complete (R193).
     LostTailIsTrusted,
+    /// A repair in place removes the only sign that a log has lost its tail during a reboot (R193).
+    PatchHidesLostTail,
     /// The scrubber skips a file that is missing or too short (R193).
     ScrubberSkipsMissingFiles,
     /// A takeover reports success without a new timeline if the local log says that its region is the primary (R197).

@@ -183,7 +183,7 @@ impl Recovered {
     }
 }
 
-fn read_run(disk: &dyn Disk, dir: &Path) -> Result<Option<RunFile>, OpenError> {
+pub(crate) fn read_run(disk: &dyn Disk, dir: &Path) -> Result<Option<RunFile>, OpenError> {
     let path = RunFile::path(dir);
     let at = |source| OpenError::Io { path: path.clone(), source };
     if disk.len(&path).map_err(at)?.is_none() {

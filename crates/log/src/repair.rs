@@ -15,7 +15,8 @@ use quorate_inject::{Bug, is_injected};
 
 use crate::entry::{IndexTerm, ShardId};
 use crate::record::{HEADER_BYTES, Header, RecordType};
-use crate::report::Damage;
+use crate::recover::read_run;
+use crate::report::{Damage, Recovery};
 use crate::scan::{Reader, read_full, read_start};
 use crate::segment::{DecodedHeader, HEADER_USED_BYTES, SEGMENT_HEADER_BYTES, SegmentId, number_of, path_of};
 
@@ -62,6 +63,21 @@ impl Patch {
         disk.run(self.into_ops())
     }
 
+    /// Like [`Self::apply`], for the corruption that `recovery` has reported.
+    ///
+    /// If only zeros follow the patch, the damage may have erased later records too. After a reboot the watermark is too old to tell, and
+    /// the patched log looks complete. So the loss suspicion is stored first.
+    pub fn apply_after_recovery(self, disk: &dyn Disk, recovery: &Recovery) -> io::Result<()> {
+        let end = self.offset + self.bytes.len() as u64;
+        if recovery.os_crashed
+            && Reader::new(disk, &self.file)?.end_of_content(end)? == end
+            && !is_injected(Bug::PatchHidesLostTail)
+        {
+            suspect_tail(disk, self.file.parent().expect("a segment is in a directory"))?;
+        }
+        self.apply(disk)
+    }
+
     /// The operations of [`Self::apply`], for a running node.
     #[must_use]
     pub fn into_ops(self) -> Vec<Op> {
@@ -69,6 +85,15 @@ impl Patch {
         let write = Op::Write { path: path.clone(), offset: self.offset, bufs: vec![self.bytes] };
         vec![write, Op::Sync { path: path.clone() }, Op::Close { path }]
     }
+}
+
+/// Stores that the log in `dir` may have lost its tail.
+fn suspect_tail(disk: &dyn Disk, dir: &Path) -> io::Result<()> {
+    // Without a `run` file, recovery assumes that anyway.
+    let Some(mut run) = read_run(disk, dir).map_err(io::Error::other)? else { return Ok(()) };
+    run.suspicion.last_group_damaged = true;
+    run.suspicion.torn_by_crash = true;
+    disk.run(run.replace_ops(dir))
 }
 
 /// An entry with a damaged payload.

@@ -200,7 +200,7 @@ subjects! {
         if bug == Bug::ReturnedWritesRepeat { Promise::ExactlyOnce } else { Promise::Linearizable }
     };
     missing_files: missing_files::SCENARIOS, |bug| match bug {
-        Bug::LostTailIsTrusted => Promise::NoLostAck,
+        Bug::LostTailIsTrusted | Bug::PatchHidesLostTail => Promise::NoLostAck,
         _ => Promise::Heals,
     };
     repair: repair::SCENARIOS, |bug| match bug {

@@ -3,7 +3,6 @@
 //! | record | meaning | ends |
 //! |---|---|---|
 //! | `is_distrusted` | the log may lack acknowledged entries, so the node is a recovering voter | when it has caught up |
-//! | `later_leaders` | another node has led a log that this one has committed alone | with `is_distrusted` |
 //! | `contradiction` | the node cannot continue, and does not start | with `quorate recover` |
 //! | `stopped_members` | other members that cannot continue | when they are removed, or run on another copy |
 
@@ -98,13 +97,6 @@ fn open_conflict_warning(own: NodeId, other: NodeId) -> String {
     )
 }
 
-/// A leader that has sent this node entries which the node had committed as the only voter, and has lost.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LaterLeader {
-    pub(crate) term: u64,
-    pub(crate) node: NodeId,
-}
-
 /// The stored reason why a node does not start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Contradiction {
@@ -180,23 +172,7 @@ impl Identity {
     }
 
     pub(crate) fn store_distrust(&self, is_distrusted: bool) {
-        self.update(|file| {
-            file.is_distrusted = is_distrusted;
-            if !is_distrusted {
-                file.later_leaders.clear();
-            }
-        });
-    }
-
-    /// The later leader of this shard with the greatest term.
-    pub(crate) fn later_leader(&self) -> Option<LaterLeader> {
-        self.stored().later_leaders.get(&self.shard.0).copied()
-    }
-
-    pub(crate) fn store_later_leader(&self, leader: LaterLeader) {
-        if self.later_leader().is_none_or(|known| known.term < leader.term) {
-            self.update(|file| _ = file.later_leaders.insert(self.shard.0, leader));
-        }
+        self.update(|file| file.is_distrusted = is_distrusted);
     }
 
     pub(crate) fn contradiction(&self) -> Option<Contradiction> {

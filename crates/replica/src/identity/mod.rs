@@ -37,7 +37,7 @@ use tokio::sync::{Notify, watch};
 use crate::codec::unsupported_version::other_version;
 use crate::integrity::Integrity;
 use crate::types::{Member, NodeId};
-use contradiction::{Cause, Contradiction, LaterLeader, RunHistory};
+use contradiction::{Cause, Contradiction, RunHistory};
 use credentials::{Credentials, HelloExtension, Refusal, ShardPrefix};
 use timeline::Timeline;
 
@@ -87,9 +87,6 @@ pub(crate) struct IdentityFile {
     /// This and the following fields are described in [`contradiction`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_distrusted: bool,
-    /// By shard.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    later_leaders: BTreeMap<u32, LaterLeader>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) contradiction: Option<Contradiction>,
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -242,9 +239,6 @@ impl Identity {
         if is_injected(Bug::RestartForgetsRefusal) {
             stored.is_distrusted = false;
             stored.contradiction.take_if(|it| it.cause == Cause::OlderCopy);
-        }
-        if is_injected(Bug::RestartForgetsLaterLeader) {
-            stored.later_leaders.clear();
         }
         let identity = Self::of_file(env, dir, stored, new);
         let run = identity.run();

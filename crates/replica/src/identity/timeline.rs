@@ -315,7 +315,6 @@ impl Identity {
         stored.has_foreign_backups = has_foreign_backups;
         // The history of this directory is that of the new cluster.
         stored.is_distrusted = false;
-        stored.later_leaders.clear();
         stored.contradiction = None;
         stored.stopped_members.clear();
         (stored.cluster, stored.timeline, stored.place) = (cluster, timeline, None);

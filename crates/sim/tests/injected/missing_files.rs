@@ -1,5 +1,7 @@
 //! Files that are deleted, shortened, emptied or zeroed (R193).
 
+use std::path::Path;
+
 use quorate_env::Op;
 use quorate_inject::Bug;
 use quorate_sim::checkers::Violation;
@@ -12,6 +14,7 @@ use super::repair::{QUARANTINE, damage, disk, find, write_keys};
 
 pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::LostTailIsTrusted, one_of_two_copies_loses_its_tail, 2),
+    (Bug::PatchHidesLostTail, a_tail_is_zeroed_from_a_synced_entry_on_after_a_power_loss, 1),
     (Bug::ScrubberSkipsMissingFiles, a_single_node_loses_its_files_while_it_runs, 1),
 ];
 
@@ -25,7 +28,7 @@ enum Harm {
 /// Damages a file from the offset `at` on.
 fn harm(disk: &DiskFaults, path: &str, at: usize, kind: Harm) {
     let len = disk.read(path).expect("the file exists").len();
-    let set_len = |len: usize| Op::SetLen { path: std::path::Path::new(path).into(), len: len as u64 };
+    let set_len = |len: usize| Op::SetLen { path: Path::new(path).into(), len: len as u64 };
     let ops = match kind {
         Harm::Delete => vec![Op::Remove { path: path.into() }],
         Harm::Cut => vec![set_len(at)],
@@ -75,6 +78,36 @@ fn lose_tail(seed: u64, settings: Settings, kind: Harm) -> Vec<Violation> {
 
 fn one_of_two_copies_loses_its_tail(seed: u64) -> Vec<Violation> {
     lose_tail(seed, small_segments(), if seed.is_multiple_of(2) { Harm::Cut } else { Harm::Zero })
+}
+
+/// The watermark covers the first damaged entry, which the lagging node has too. It does not cover the later ones.
+fn a_tail_is_zeroed_from_a_synced_entry_on_after_a_power_loss(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, small_segments());
+    let [leader, behind, harmed] = lab.roles()[..] else { unreachable!("three nodes") };
+    let line = lab.connect(leader);
+    assert!(lab.write(line, "u:old"));
+    lab.run_for(3 * SECOND);
+    lab.c.crash(behind);
+
+    let disk = disk(&mut lab, harmed);
+    let watermark = disk.read("data/log/watermark").expect("the node has started");
+    assert!(lab.write(line, "u:new"));
+    lab.c.crash(leader);
+    lab.c.power_loss(harmed);
+    let unsynced =
+        Op::Write { path: Path::new("data/log/watermark").into(), offset: 0, bufs: vec![watermark] };
+    disk.apply(&[unsynced]).expect("the file exists");
+    let (path, at) = find(&disk, "u:old");
+    harm(&disk, &path, at - 2, Harm::Zero);
+
+    [behind, harmed].into_iter().for_each(|n| lab.c.start(n));
+    lab.run_for(3 * SECOND);
+    if lab.has_leader() {
+        return lab.check_history(&[behind]);
+    }
+    assert_eq!(find(&disk, "u:old"), (path, at), "the entry is repaired in place");
+    lab.c.start(leader);
+    lab.check_history(&[1, 2, 3])
 }
 
 #[test]

@@ -89,7 +89,7 @@ impl Repair {
             let Some(damage) = recovery.corruption().cloned() else { return Ok((log, recovery)) };
             let entry = match damage.remedy(&*disk)? {
                 Some(Remedy::Correct(patch)) => {
-                    patch.apply(&*disk)?;
+                    patch.apply_after_recovery(&*disk, &recovery)?;
                     self.identity.integrity().repaired(&damage, "its checksum has corrected one byte");
                     continue;
                 }
@@ -112,7 +112,7 @@ impl Repair {
             match self.peers.wait_for(&damage, attempt).await?.transpose()? {
                 None => return Ok((log, recovery)),
                 Some(Method::Patch(patch, peer)) => {
-                    patch.apply(&*disk)?;
+                    patch.apply_after_recovery(&*disk, &recovery)?;
                     self.identity
                         .integrity()
                         .repaired(&damage, format_args!("the entry was copied from {peer}"));

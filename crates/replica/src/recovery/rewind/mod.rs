@@ -137,7 +137,7 @@ async fn repair_log(env: &Env, identity: &Arc<Identity>, later: &Timeline) -> io
             })
             && let Some(patch) = dialer.find_patch(&peers, remedy).await
         {
-            patch.apply(&*env.disk)?;
+            patch.apply_after_recovery(&*env.disk, &recovery)?;
             identity.integrity().repaired(damage, "the record was restored in place");
         } else {
             return Ok((log, recovery));
