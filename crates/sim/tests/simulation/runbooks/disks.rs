@@ -58,9 +58,18 @@ impl Operator {
         stored
     }
 
+    /// Whether the log or a snapshot of a host has a write. What a rewind has set aside does not count.
+    pub(super) fn has_data(&self, n: usize) -> bool {
+        let mut files = ["data/log", "data/snapshots"].into_iter().flat_map(|dir| files(&self.disk(n), dir));
+        files.any(|(_, bytes)| writes_in(&bytes).next().is_some())
+    }
+
     /// Records the writes that a host has. If it stays a member, it must list those that are lost.
     pub(super) fn scan_disk(&mut self, n: usize) {
-        let stored = self.read_disk(n);
+        if let Some(served) = self.history.latest(n) {
+            self.hosts[n].pending_in_copy.retain(|id| !served.journal.contains(id));
+        }
+        let stored = &self.read_disk(n) - &self.hosts[n].pending_in_copy;
         self.hosts[n].has_stored.extend(stored.difference(self.faults.damaged_writes.entry(n).or_default()));
     }
 

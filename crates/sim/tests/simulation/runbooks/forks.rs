@@ -185,7 +185,7 @@ impl Operator {
     pub(super) fn recover_restored_directory(&mut self) {
         let mut usable =
             self.hosts_where(|host| !host.is_retired && !host.is_damaged && host.member.is_some());
-        usable.retain(|n| !self.read_disk(*n).is_empty());
+        usable.retain(|n| !self.read_disk(*n).is_empty() && self.has_data(*n));
         let Some(n) = self.pick(&usable) else { return self.restore() };
         self.hosts_where(|host| !host.is_destroyed)
             .into_iter()

@@ -34,6 +34,9 @@ pub(super) struct Host {
     pub(super) voters: usize,
     /// The writes that were found in its files.
     pub(super) has_stored: BTreeSet<WriteId>,
+    /// The writes on its reverted volume that were acknowledged only after the copy, and that it has not served since. The node cannot
+    /// tell them from entries that were never committed.
+    pub(super) pending_in_copy: BTreeSet<WriteId>,
     pub(super) ships_backups: bool,
     pub(super) copies: Vec<Rc<VolumeCopy>>,
     pub(super) restart_at: Option<Duration>,
@@ -84,6 +87,7 @@ impl Operator {
             known: BTreeSet::new(),
             voters: 0,
             has_stored: BTreeSet::new(),
+            pending_in_copy: BTreeSet::new(),
             ships_backups: false,
             copies: Vec::new(),
             restart_at: None,

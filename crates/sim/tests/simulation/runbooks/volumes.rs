@@ -31,6 +31,8 @@ pub(super) struct VolumeCopy {
     /// The start count and the voters, if the node was serving.
     serving: Option<(u64, Vec<u64>)>,
     writes: BTreeSet<WriteId>,
+    /// Those of them that were not acknowledged yet, here or in the copy that this volume comes from.
+    pending: BTreeSet<WriteId>,
 }
 
 /// What a revert may lose.
@@ -63,6 +65,9 @@ impl Operator {
             let serving = state.filter(|_| self.is_serving(n));
             let image = self.disk(n).image(DATA);
             let writes = self.read_disk(n);
+            let acknowledged = self.history.writes().iter().map(|write| write.id).collect();
+            // The bytes of a truncated entry stay in its segment.
+            let pending = &(&writes - &acknowledged) | &self.hosts[n].pending_in_copy;
 
             let host = &mut self.hosts[n];
             if host.copies.len() == COPIES_MAX {
@@ -75,6 +80,7 @@ impl Operator {
                 time: self.world.now(),
                 serving,
                 writes,
+                pending,
             }));
         }
     }
@@ -83,6 +89,7 @@ impl Operator {
     pub(super) fn revert(&mut self, n: usize, copy: &VolumeCopy) {
         self.kill(n);
         self.give_up_disk(n);
+        self.history.interrupt(n);
         self.disk(n).restore(DATA, &copy.image).expect("no process uses the data directory");
         let VolumeCopy { time, timeline, serving, .. } = copy;
         self.note(format!(
@@ -96,6 +103,7 @@ impl Operator {
             host.client = Client::default();
         }
         host.member = copy.member;
+        host.pending_in_copy.clone_from(&copy.pending);
         host.timeline = copy.timeline;
         host.error = None;
         host.is_damaged = false;
