@@ -50,6 +50,7 @@ pub(crate) mod read_readiness;
 pub(crate) mod recovering_voter;
 pub(crate) mod regions;
 pub(crate) mod repair_source;
+mod revert_checks;
 pub(crate) mod rpc_server;
 mod search_calls;
 pub(crate) mod shard_bootstrap;

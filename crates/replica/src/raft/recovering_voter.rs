@@ -46,9 +46,8 @@
 //! must respond, because every new voter was a member first. The remaining risk is that several disks lose fsynced data that includes the
 //! same membership change. A single voter replicates only durable entries (`log_storage.rs`), so a learner never has the longest log.
 //!
-//! A node that has lost its log may receive an old membership in which it is the only voter. That membership may not list the later
-//! voters, even as members. So the node stores who sent it ([`LaterLeader`]), and a round is incomplete without that leader. This ends
-//! when a response has an entry of the leader's term: that log has the membership which elected the leader, so the chain leads on.
+//! None of this holds for a single voter that is *distrusted*. Its data directory may be from before the other voters were members, or it
+//! may have received such an old membership from their leader. So it takes no floor. It waits for a leader, or for `QUORATE RECOVER`.
 //!
 //! # Logs that a repair has cut
 //!
@@ -80,7 +79,6 @@ use quorate_inject::{Bug, is_injected};
 
 use super::Raft;
 use super::consensus::Consensus;
-use crate::identity::contradiction::LaterLeader;
 use crate::transport::messages::{LogDoubts, LogStatus, Request, Response};
 use crate::types::{LogId, NodeId, TypeConfig, Vote, term_of};
 
@@ -118,6 +116,8 @@ pub(crate) enum NoFloor {
     NoVoter,
     /// A majority has cut damaged logs, so committed entries may exist nowhere.
     MajorityDiscarded,
+    /// The only voter is distrusted, so there may be later voters that no response names.
+    OnlyVoterDistrusted,
 }
 
 /// The nodes that must respond, given the responses so far.
@@ -128,12 +128,6 @@ pub(crate) fn required(round: &Round) -> BTreeSet<NodeId> {
     }
     let members = round.values().flat_map(|s| s.members.iter()).copied();
     voters.into_iter().chain(members).collect()
-}
-
-/// Whether the responses may lack the membership that has elected a later leader.
-fn precedes(round: &Round, leader: LaterLeader) -> bool {
-    let has_reached_term = |status: &LogStatus| status.last.is_some_and(|last| term_of(&last) >= leader.term);
-    !round.contains_key(&leader.node) && !round.values().any(has_reached_term)
 }
 
 /// Whether two complete rounds came from the same runs of the same nodes.
@@ -164,6 +158,10 @@ pub(crate) fn floor(me: NodeId, first: &Round, second: &Round) -> Result<VoteFlo
     let has_discarded = |id: &&NodeId| second.get(id).is_some_and(|s| s.doubts.discarded);
     if longest.voters.iter().any(|half| half.iter().filter(has_discarded).count() * 2 > half.len()) {
         return Err(NoFloor::MajorityDiscarded);
+    }
+    let is_alone = longest.voters.iter().flatten().all(|id| *id == me);
+    if is_alone && second[&me].doubts.distrusted && !is_injected(Bug::DistrustedVoterElectsAlone) {
+        return Err(NoFloor::OnlyVoterDistrusted);
     }
     Ok(VoteFloor { last, holder, may_have_lost_unsynced: second.values().any(|s| s.doubts.unsynced) })
 }
@@ -350,8 +348,7 @@ impl Consensus {
         loop {
             let missing: Vec<_> = required(&round).into_iter().filter(|id| !round.contains_key(id)).collect();
             if missing.is_empty() {
-                let unasked = self.identity.later_leader().filter(|leader| precedes(&round, *leader));
-                return unasked.map_or(Ok(round), |leader| Err(vec![leader.node]));
+                return Ok(round);
             }
             let ask = |id: NodeId| async move {
                 match self.call(id, Request::LogStatus, REQUEST_TIMEOUT).await {
@@ -378,9 +375,17 @@ impl Consensus {
         }
         let me = self.identity.node_id();
         let floor = floor(me, first, second);
-        if floor == Err(NoFloor::MajorityDiscarded) {
-            let text = "a majority of the voters has lost log entries to damage, so no leader is elected. See `quorate recover`";
-            logger.warn(text.to_owned());
+        let reason = match floor {
+            Err(NoFloor::MajorityDiscarded) => {
+                Some("a majority of the voters has lost log entries to damage")
+            }
+            Err(NoFloor::OnlyVoterDistrusted) => {
+                Some("this node is the only voter in its log, and lacks acknowledged entries")
+            }
+            _ => None,
+        };
+        if let Some(reason) = reason {
+            logger.warn(format!("{reason}, so no leader is elected. See `quorate recover`"));
         }
         let Ok(floor) = floor else { return self.drop_floor(trust) };
         trust.set_floor(Some(floor));
@@ -507,18 +512,19 @@ mod tests {
     }
 
     #[test]
-    fn a_later_leader_is_waited_for_until_a_log_has_its_term() {
-        let leader = LaterLeader { term: 5, node: 4 };
-        let alone = |term| Round::from([(1, node(4, term, 10, UNSYNCED))]);
-        assert!(precedes(&alone(4), leader));
-        // That leader may have been removed since, and then never responds.
-        assert!(!precedes(&alone(5), leader) && !precedes(&alone(6), leader));
+    fn a_distrusted_node_takes_no_floor_as_the_only_voter() {
+        let distrusted = LogDoubts { distrusted: true, ..LogDoubts::default() };
+        let alone = |doubts| LogStatus { voters: vec![BTreeSet::from([1])], ..node(4, 2, 10, doubts) };
+        let round = Round::from([(1, alone(distrusted))]);
+        assert_eq!(floor(1, &round, &round), Err(NoFloor::OnlyVoterDistrusted));
 
-        let with =
-            |id, term| Round::from_iter(alone(4).into_iter().chain([(id, node(4, term, 12, UNSYNCED))]));
-        assert!(precedes(&with(2, 4), leader));
-        assert!(!precedes(&with(2, 5), leader));
-        assert!(!precedes(&with(4, 4), leader));
+        let after_crash = Round::from([(1, alone(UNSYNCED))]);
+        assert_eq!(floor(1, &after_crash, &after_crash).unwrap().holder, 1);
+
+        // A learner of the old membership has the later one.
+        let mut with_others = three();
+        with_others.insert(1, alone(distrusted));
+        assert_eq!(floor(1, &with_others, &with_others).unwrap().holder, 2);
     }
 
     #[test]

@@ -34,7 +34,6 @@ use super::witness::WitnessMetadata;
 use crate::clock::Clock;
 use crate::codec::{decode, decode_first, encode, v5};
 use crate::disk_space::LocalDiskSpace;
-use crate::identity::contradiction::LaterLeader;
 use crate::identity::credentials::{Credentials, HelloExtension, Refusal, ShardPrefix};
 use crate::identity::{Identity, RunId, copy_message};
 use crate::runtime::adaptive_timeouts;
@@ -50,7 +49,7 @@ use crate::transport::shutdown::Shutdown;
 use crate::transport::{
     Class, Hello, JOIN_BYTES_MAX, Keyring, Peers, Pipe, decode_append, encode_append_reply,
 };
-use crate::types::{Entry, LogId, Membership, NodeId, TypeConfig, Vote, log_id, term_of};
+use crate::types::{Entry, LogId, NodeId, TypeConfig, Vote, log_id, term_of};
 
 /// The maximum number of responses queued for one peer.
 const RESPONSES_MAX: usize = 1024;
@@ -414,6 +413,11 @@ impl RpcServer {
         };
         let request =
             if is_injected(Bug::TruncateCommitted) { self.inflate_candidate_log(request) } else { request };
+        if let Request::Heartbeat(heartbeat) = &request
+            && let Err(error) = self.check_sender(heartbeat.vote)
+        {
+            return failed(&error);
+        }
         match request {
             Request::Campaign { .. } => self.deny_vote().await,
             Request::History(other) => {
@@ -569,6 +573,7 @@ impl RpcServer {
         W: AsyncWrite + Unpin + Send,
     {
         let leader = self.read_history(from, &mut reader).await?;
+        let mut sender = None;
         let (tx, rx) = mpsc::channel(64);
         let input = futures_util::stream::unfold(rx, |mut rx| async { rx.recv().await.map(|r| (r, rx)) });
         let mut output = Box::pin(self.raft.stream_append(Box::pin(input.fuse())));
@@ -617,13 +622,10 @@ impl RpcServer {
                     self.disk_space.take_for_entries(count, bytes).await?;
                     self.check_run(from)?;
                     self.history.check_append(leader.as_ref(), &request)?;
-                    for entry in &request.entries[request.entries.len() - count as usize..] {
-                        if let EntryPayload::Membership(membership) = &entry.payload
-                            && Some(entry.log_id) <= request.leader_commit
-                        {
-                            self.check_missing_membership(membership, request.vote);
-                        }
+                    if sender.replace(request.vote) != Some(request.vote) {
+                        self.check_replicating_sender(request.vote).await?;
                     }
+                    self.check_missing_entries(&request, count as usize);
                     room.send(request);
                 }
             }
@@ -713,32 +715,14 @@ impl RpcServer {
         if let Some(last) = snapshot.meta.last_log_id {
             self.history.check_snapshot(leader, header.vote, last).await?;
             self.identity.timeline_guard(from.cluster).check()?;
-            if self.log.state(self.shard).last.is_none_or(|(index, term)| log_id(term, index) < last) {
-                self.check_missing_membership(snapshot.meta.last_membership.membership(), header.vote);
-            }
         }
+        self.check_replicating_sender(header.vote).await?;
+        self.check_missing_snapshot(&snapshot.meta);
         self.commit_membership(header.vote, snapshot.meta.last_log_id).await;
         let result = self.raft.install_full_snapshot(header.vote, snapshot).await;
         let answer: Result<_, String> = result.map(|r| r.vote).map_err(|e| e.to_string());
         writer.push(&[&v5::encode(&answer)]);
         writer.flush().await
-    }
-
-    /// Takes note of a membership under which entries were committed that this log lacks. If this node was the only voter, it has lost
-    /// them. It must then catch up before it campaigns, because its own vote would elect it.
-    fn check_missing_membership(&self, membership: &Membership, sender: Vote) {
-        let was_only_voter = membership.voter_ids().eq([self.identity.node_id()]);
-        if !was_only_voter || is_injected(Bug::OldMembershipElectsAlone) {
-            return;
-        }
-
-        self.trust.distrust();
-        self.raft.runtime_config().elect(false);
-
-        // Both are on disk before the log has the membership.
-        let leader = LaterLeader { term: sender.leader_id.term, node: sender.leader_id.voted_for };
-        self.identity.set_distrusted("this node lacks entries that it committed as the only voter");
-        self.identity.store_later_leader(leader);
     }
 
     /// Commits the membership before a snapshot is installed.

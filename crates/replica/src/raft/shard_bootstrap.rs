@@ -9,11 +9,12 @@ use std::io;
 use openraft::EntryPayload;
 use openraft::async_runtime::watch::WatchReceiver;
 use quorate_env::{Instant, clock};
+use quorate_inject::{Bug, is_injected};
 use quorate_log::{Log, ShardId};
 
 use super::consensus::Consensus;
 use super::log_storage::LogStorage;
-use crate::codec::{encode_entry, v5};
+use crate::codec::{decode_vote, encode_entry, v5};
 use crate::durable::durable;
 use crate::transport::messages::{Request, Response};
 use crate::types::{Entry, Membership, NodeId, log_id};
@@ -82,6 +83,17 @@ impl Consensus {
             return Ok(false);
         };
         init_log(&self.log, shard, membership).await
+    }
+
+    /// Whether this node is the single founder of a shard, and has neither campaigned there nor received an entry.
+    pub(crate) fn is_founder_before_election(&self, shard: ShardId, founders: &[u8]) -> bool {
+        let me = self.identity.node_id();
+        let named = membership_in(founders, self.identity.cluster()).ok().flatten();
+        let vote = self.log.vote(shard).and_then(|bytes| decode_vote(&bytes).ok());
+        named.is_some_and(|membership| membership.voter_ids().eq([me]))
+            && self.log.state(shard).last == Some((0, 0))
+            && vote.is_none_or(|vote| vote.leader_id.voted_for != me)
+            && !is_injected(Bug::RestartedFounderElectsAlone)
     }
 
     /// Gives the preferred leader of a new shard a head start. It uses a pre-vote, because the shard may be new only to this node.

@@ -12,6 +12,7 @@ use quorate_keyspace::batch::parse_header;
 use quorate_keyspace::level;
 use quorate_log::{Log, ShardId};
 
+use super::Raft;
 use super::consensus::Consensus;
 use super::forced_membership::force;
 use super::history::READ_AGE_MAX;
@@ -34,6 +35,14 @@ pub(crate) fn logged_level(log: &Log, shard: ShardId) -> u16 {
         Some(header.semantics).filter(|level| level::is_known(*level))
     };
     (1..=last).rev().take(BLANK_ENTRIES_MAX as usize).find_map(level_at).unwrap_or(level::OLDEST)
+}
+
+/// See [`Consensus::skip_to_term`].
+pub(super) async fn skip_to_term(raft: &Raft, term: u64) {
+    let vote = Vote::new_committed(term, 0);
+    let heartbeat =
+        AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
+    let _is_stopping = raft.append_entries(heartbeat).await;
 }
 
 /// Sends requests to members on any timeline, also before Raft runs.
@@ -176,10 +185,7 @@ impl Consensus {
 
     /// Causes an election in a term above `term`, as a heartbeat from a leader of that term would. No entry is lost.
     pub async fn skip_to_term(&self, term: u64) {
-        let vote = Vote::new_committed(term, 0);
-        let heartbeat =
-            AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-        let _is_stopping = self.raft.append_entries(heartbeat).await;
+        skip_to_term(&self.raft, term).await;
     }
 
     /// Starts the timeline `term` from this node's log, with these voters. All other members remain as learners.

@@ -153,7 +153,8 @@ impl Consensus {
                 timing: self.timing.clone(),
                 doubts: LogDoubts { distrusted: self.identity.is_distrusted(), ..doubts },
                 node_shared,
-                bootstrap_from: is_new.then(|| self.clone()),
+                bootstrap_from: (is_new || self.is_founder_before_election(shard, founders))
+                    .then(|| self.clone()),
             };
             let (this, feed, server) = Self::start_group(begin, handler).await?;
             this.node_shared.shards.open(server);

@@ -341,7 +341,8 @@ impl History {
         logged.max(self.vote().map_or(0, |vote| vote.leader_id.term))
     }
 
-    fn vote(&self) -> Option<Vote> {
+    /// The stored vote of this node.
+    pub(super) fn vote(&self) -> Option<Vote> {
         decode_vote(&self.summary.log.vote(self.summary.shard)?).ok()
     }
 }

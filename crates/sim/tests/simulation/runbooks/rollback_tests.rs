@@ -4,8 +4,10 @@ use std::panic::catch_unwind;
 use std::path::Path;
 use std::rc::Rc;
 
+use quorate_cluster::Cluster;
 use quorate_env::Op;
 use quorate_inject::{Bug, inject};
+use quorate_replica::RaftView;
 
 use super::history::WriteId;
 use super::volumes::{Risk, VolumeCopy};
@@ -51,6 +53,9 @@ proofs! {
     a_distrusted_majority_elects_the_longest_log_after_a_restart,
     the_first_node_from_before_the_others_joined_stops_and_lists_its_writes,
     a_node_does_not_elect_itself_by_an_old_membership,
+    a_reverted_founder_does_not_start_its_log_again,
+    the_only_voter_of_a_copy_waits_once_it_has_met_a_later_leader,
+    a_term_with_two_leaders_crashes_no_node,
     a_node_keeps_the_writes_that_a_reverted_majority_lacks,
     a_snapshot_does_not_replace_another_history,
     a_follower_takes_a_lost_summary_from_its_leader,
@@ -61,6 +66,8 @@ proofs! {
     a_stopped_node_stops_without_being_told_again,
     a_node_that_is_set_aside_has_dropped_no_write,
 }
+
+const SHORT_LOGS: [(&str, &str); 2] = [("log-keep-size", "0"), ("follower-log-max", "1mb")];
 
 fn cluster(east: usize, west: usize, config: &[(&'static str, &'static str)]) -> Operator {
     let mut it = (0..).map(Operator::new).find(|it| it.arbiter.is_none()).expect("some seed fits");
@@ -216,10 +223,13 @@ fn the_first_node_from_before_the_others_joined_stops_and_lists_its_writes(prove
     prove(|| scenario(false), &[Bug::LeaderHistoryUnchecked]);
 }
 
-/// Node 0 was the only voter for a while, and is reverted to before that. The others have compacted their logs up to that time.
-/// Returns when it has their snapshot, and none of the later entries. One of those is the returned write.
-fn receive_old_membership() -> (Operator, WriteId) {
-    let mut it = cluster(3, 0, &[("log-keep-size", "0"), ("follower-log-max", "1mb")]);
+/// Node 0 is the only voter while `alone` runs. Then the hosts 3 and 4 join, and acknowledge the returned write. Node 0 is reverted to
+/// before all this while the others restart, so that nobody knows what it has acknowledged.
+fn revert_former_only_voter(
+    it: &mut Operator,
+    alone: fn(&mut Operator),
+    joined: fn(&mut Operator),
+) -> WriteId {
     it.copy_volumes(&[0]);
     let copy = it.last_copies(&[0]);
     for n in [1, 2] {
@@ -228,65 +238,205 @@ fn receive_old_membership() -> (Operator, WriteId) {
         it.insist(&[0], &format!("QUORATE NODE REMOVE {id}")).expect("all voters run");
         it.destroy(n);
     }
-    compact(&mut it, &[0]);
+    alone(it);
 
     // A base backup would replace the snapshot of the new nodes.
     it.has_backups = false;
     it.join(EAST, 2, 0);
-    assert!(it.run_until(10 * SECOND, |it| it.view(3).is_some_and(|view| view.voters.len() == 3)));
-    it.run_for(SECOND);
+    assert!(it.run_until(20 * SECOND, |it| it.logs(3).iter().all(|view| view.voters.len() == 3)));
+    joined(it);
     let write = it.next_write(3);
+
     it.kill(0);
-    it.next_write(3);
     it.restart(&[3, 4]);
     it.next_write(3);
-
     it.revert(0, &copy[0].1);
     it.expect_loss(&copy);
     it.start(0);
-    let is_alone = |it: &Operator| it.view(0).is_some_and(|view| view.voters.len() == 1);
-    let has_snapshot = (0..100_000).any(|_| {
-        it.world.run_for(MS / 10);
-        is_alone(&it)
-    });
-    assert!(has_snapshot, "{}", it.describe());
-    it.cut_off(&[0], true);
-    (it, write)
+    write
+}
+
+impl Operator {
+    fn logs(&self, n: usize) -> Vec<RaftView> {
+        let views = |it: &Cluster| Vec::from_iter(it.groups().iter().map(|log| log.view()));
+        self.hosts[n].sim.with_cluster(&self.world, views).unwrap_or_default()
+    }
+
+    /// Runs the nodes, but not the clients, and stops before the next message arrives.
+    fn run_in_small_steps_until(&mut self, condition: impl Fn(&Self) -> bool) {
+        let holds = (0..100_000).any(|_| {
+            self.world.run_for(MS / 10);
+            condition(self)
+        });
+        assert!(holds, "{}", self.describe());
+    }
+
+    /// Cuts node 0 off at the moment when it is the only voter of a log.
+    fn cut_off_as_only_voter(&mut self, log: usize) {
+        let is_alone = |view: &RaftView| view.voters.len() == 1;
+        self.run_in_small_steps_until(|it| it.logs(0).get(log).is_some_and(is_alone));
+        self.cut_off(&[0], true);
+    }
+
+    fn assert_only_voter_waits(&mut self, log: usize) {
+        let leads = |it: &Self| it.logs(0).get(log).is_some_and(|view| view.is_leader);
+        assert!(!self.run_until(5 * SECOND, leads), "{}", self.describe());
+        assert_eq!(self.logs(0)[log].voters.len(), 1);
+    }
+}
+
+/// Fills the log, so that the later entries do not fit into one message with the earlier ones.
+fn write_much(it: &mut Operator) {
+    for _ in 0..6 {
+        it.call(0, &format!("SET large {}", "x".repeat(2 << 20))).expect("it serves");
+        it.events.clear();
+    }
 }
 
 fn a_node_does_not_elect_itself_by_an_old_membership(prove: Proof) {
-    fn assert_waits(it: &mut Operator) {
-        let leads = |it: &Operator| it.view(0).is_some_and(|view| view.is_leader);
-        assert!(!it.run_until(5 * SECOND, leads), "{}", it.describe());
-        assert_eq!(it.view(0).expect("it runs").voters.len(), 1);
+    fn wait_alone(gets_snapshot: bool) -> (Operator, WriteId) {
+        let mut it = cluster(3, 0, if gets_snapshot { &SHORT_LOGS } else { &[] });
+        let alone = if gets_snapshot { |it: &mut Operator| compact(it, &[0]) } else { write_much };
+        let write = revert_former_only_voter(&mut it, alone, |_| {});
+        it.cut_off_as_only_voter(0);
+        it.assert_only_voter_waits(0);
+        it.restart(&[0]);
+        it.assert_only_voter_waits(0);
+        (it, write)
     }
 
-    let catches_up = || {
-        let (mut it, write) = receive_old_membership();
-        assert_waits(&mut it);
-        it.restart(&[0]);
-        assert_waits(&mut it);
-
+    fn catches_up(gets_snapshot: bool) {
+        let (mut it, write) = wait_alone(gets_snapshot);
         it.cut_off(&[], true);
         it.assert_has_write(0, write);
-    };
-    prove(catches_up, &[Bug::OldMembershipElectsAlone, Bug::RestartForgetsLaterLeader]);
+    }
+    let bugs = [Bug::OldMembershipElectsAlone, Bug::DistrustedVoterElectsAlone];
+    prove(|| catches_up(true), &bugs);
+    prove(|| catches_up(false), &bugs);
 
-    let is_recovered = || {
-        let (mut it, _) = receive_old_membership();
+    let loses_its_vote = || {
+        let (mut it, write) = wait_alone(true);
         it.stop(0);
         for page in [0, 4096] {
             it.disk(0).flip_bit("data/log/votes", page + 20, 3).expect("it has voted");
         }
         it.start(0);
-        assert_waits(&mut it);
+        it.assert_only_voter_waits(0);
+        it.cut_off(&[], true);
+        it.assert_has_write(0, write);
+    };
+    prove(loses_its_vote, &[]);
 
+    let is_recovered = || {
+        let (mut it, _) = wait_alone(true);
         [3, 4].into_iter().for_each(|n| it.destroy(n));
         it.cut_off(&[], true);
-        it.continue_from(0);
+        it.insist(&[0], "QUORATE RECOVER ACCEPT-LOSS").expect("the log has no trusted voter");
         it.next_write(0);
     };
-    prove(is_recovered, &[Bug::RestartForgetsLaterLeader]);
+    prove(is_recovered, &[]);
+}
+
+fn a_reverted_founder_does_not_start_its_log_again(prove: Proof) {
+    let scenario = || {
+        let mut it = cluster(3, 0, &[&SHORT_LOGS[..], &[("shard-logs", "separate")]].concat());
+        let add_log = |it: &mut Operator| {
+            it.call(0, "QUORATE SHARDS 2").expect("it serves");
+            assert!(it.run_until(20 * SECOND, |it| it.logs(0).get(1).is_some_and(|view| view.is_leader)));
+        };
+        // Node 0 then gets no membership of log 0 in which it is the only voter.
+        let write = revert_former_only_voter(&mut it, add_log, |it| {
+            it.run_for(SECOND);
+            compact(it, &[3, 4]);
+        });
+        it.cut_off_as_only_voter(1);
+        it.assert_only_voter_waits(1);
+        it.restart(&[0]);
+        it.assert_only_voter_waits(1);
+
+        it.cut_off(&[], true);
+        it.assert_has_write(0, write);
+    };
+    prove(scenario, &[Bug::RestartedFounderElectsAlone]);
+}
+
+fn the_only_voter_of_a_copy_waits_once_it_has_met_a_later_leader(prove: Proof) {
+    let scenario = || {
+        let mut it = cluster(1, 0, &[]);
+        write_much(&mut it);
+        it.has_backups = false;
+        it.join(EAST, 2, 0);
+        assert!(it.run_until(20 * SECOND, |it| it.view(1).is_some_and(|view| view.voters.len() == 3)));
+        let write = it.next_write(0);
+        it.kill(0);
+        for _ in 0..3 {
+            it.restart(&[1, 2]);
+            it.next_write(1);
+        }
+        let term = it.view(1).expect("it runs").term;
+        it.hosts[0].copies.truncate(1);
+        it.revert_to_last_copies(&[0]);
+        it.start(0);
+
+        it.run_in_small_steps_until(|it| it.view(0).is_some_and(|view| view.term == term));
+        it.cut_off(&[0], true);
+        it.assert_only_voter_waits(0);
+        it.cut_off(&[], true);
+        it.assert_has_write(1, write);
+    };
+    prove(scenario, &[Bug::OnlyVoterIgnoresLaterLeader]);
+}
+
+fn a_term_with_two_leaders_crashes_no_node(prove: Proof) {
+    /// Returns the first leader of a term, which is down, and the second one. The voter that elected both was reverted in between.
+    fn try_to_elect_twice(first_writes: bool, delay: u32) -> Option<(Operator, usize, usize)> {
+        let mut it = cluster(3, 0, &[]);
+        let [old, followers @ ..] = it.leader_first();
+        it.run_for(delay * 20 * MS);
+        it.copy_volumes(&followers);
+        it.kill(old);
+        let leads = |it: &Operator, n: &usize| it.view(*n).is_some_and(|view| view.is_leader);
+        it.run_in_small_steps_until(|it| followers.iter().any(|n| leads(it, n)));
+        let [first, voter] = if leads(&it, &followers[0]) { followers } else { [followers[1], followers[0]] };
+        let term = it.view(first).expect("it runs").term;
+        if first_writes {
+            it.next_write(first);
+        } else {
+            it.cut_off(&[first], true);
+            it.run_for(50 * MS);
+        }
+
+        it.kill(first);
+        it.cut_off(&[], true);
+        it.revert_to_last_copies(&[voter]);
+        it.restart(&[old, voter]);
+        it.next_write(old);
+        (it.view(old)?.term == term).then_some((it, first, old))
+    }
+
+    /// Leaves out the runs in which a split vote leads to a later term.
+    fn elect_twice(first_writes: bool) -> Vec<(Operator, usize, usize)> {
+        let runs = Vec::from_iter((0..6).filter_map(|delay| try_to_elect_twice(first_writes, delay)).take(2));
+        assert!(!runs.is_empty());
+        runs
+    }
+
+    let has_other_writes = || {
+        for (mut it, first, other) in elect_twice(true) {
+            it.start(first);
+            it.assert_stops(first, other);
+        }
+    };
+    prove(has_other_writes, &[]);
+
+    let has_no_writes = || {
+        for (mut it, first, other) in elect_twice(false) {
+            let write = it.next_write(other);
+            it.start(first);
+            it.assert_has_write(first, write);
+        }
+    };
+    prove(has_no_writes, &[Bug::SecondLeaderIsFollowed]);
 }
 
 /// Writes and saves until the logs of these hosts no longer have their current entries.
@@ -295,7 +445,8 @@ fn compact(it: &mut Operator, hosts: &[usize]) {
     let is_compacted =
         |it: &Operator| hosts.iter().all(|n| it.view(*n).is_some_and(|view| view.purged > end));
     let has_compacted = (0..8).any(|_| {
-        it.call(hosts[0], &format!("SET large {}", "x".repeat(2 << 20)));
+        // The slot of this key is in log 0.
+        it.call(hosts[0], &format!("SET {{b}}large {}", "x".repeat(2 << 20)));
         it.events.clear();
         hosts.iter().for_each(|n| _ = it.call(*n, "SAVE"));
         it.run_until(5 * SECOND, is_compacted)
@@ -341,7 +492,7 @@ fn a_node_keeps_the_writes_that_a_reverted_majority_lacks(prove: Proof) {
 
 /// Like [`abandon_last_node`] with three nodes, after which the other two compact their logs beyond the fork.
 fn compacted_fork() -> (Operator, WriteId, WriteId) {
-    let mut it = cluster(3, 0, &[("log-keep-size", "0"), ("follower-log-max", "1mb")]);
+    let mut it = cluster(3, 0, &SHORT_LOGS);
     let (abandoned, common) = abandon_last_node(&mut it, 0);
     it.run_for(8 * SECOND);
 
