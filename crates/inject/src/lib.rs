@@ -283,7 +283,9 @@ bugs! {
     DistrustedVoterElectsAlone,
     /// After a restart, the single founder of a log no longer asks whether that log has run without it (R5).
     RestartedFounderElectsAlone,
-    /// The only voter of a log campaigns although another node has led it in a later term (R5).
+    /// A distrusted node starts the first election of a log that it has founded (R5).
+    DistrustedFounderCampaigns,
+    /// The only voter of a log campaigns although another leader has continued that log (R5).
     OnlyVoterIgnoresLaterLeader,
     /// A node accepts a second leader of its term, which a reverted voter has elected (R5).
     SecondLeaderIsFollowed,

@@ -17,8 +17,10 @@ use crate::entry::{IndexTerm, ShardId};
 use crate::record::{HEADER_BYTES, Header, RecordType};
 use crate::recover::read_run;
 use crate::report::{Damage, Recovery};
+use crate::run_file;
 use crate::scan::{Reader, read_full, read_start};
 use crate::segment::{DecodedHeader, HEADER_USED_BYTES, SEGMENT_HEADER_BYTES, SegmentId, number_of, path_of};
+use crate::watermark::{Watermark, boot_hash};
 
 /// Longer data is not corrected. Even at this length, the chance that worse damage is "corrected" wrongly is only 1 in 4,000.
 const CORRECTABLE_BYTES_MAX: usize = 4096;
@@ -69,11 +71,15 @@ impl Patch {
     /// the patched log looks complete. So the loss suspicion is stored first.
     pub fn apply_after_recovery(self, disk: &dyn Disk, recovery: &Recovery) -> io::Result<()> {
         let end = self.offset + self.bytes.len() as u64;
-        if recovery.os_crashed
+        let dir = self.file.parent().expect("a segment is in a directory");
+        let boot = boot_hash(run_file::truncated(&disk.boot_id()));
+        let is_end_known =
+            recovery.clean || Watermark::read(disk, dir, boot)?.is_some_and(|it| it.boot == boot);
+        if !is_end_known
             && Reader::new(disk, &self.file)?.end_of_content(end)? == end
             && !is_injected(Bug::PatchHidesLostTail)
         {
-            suspect_tail(disk, self.file.parent().expect("a segment is in a directory"))?;
+            suspect_tail(disk, dir)?;
         }
         self.apply(disk)
     }

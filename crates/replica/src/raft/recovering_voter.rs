@@ -374,6 +374,11 @@ impl Consensus {
             trust.vote_known.store(true, Ordering::Relaxed);
         }
         let me = self.identity.node_id();
+        // This node may have become distrusted while it waited for the responses.
+        if second[&me].doubts != trust.doubts() {
+            return self.drop_floor(trust);
+        }
+
         let floor = floor(me, first, second);
         let reason = match floor {
             Err(NoFloor::MajorityDiscarded) => {

@@ -15,14 +15,15 @@ use quorate_inject::{Bug, is_injected};
 
 use super::rpc_server::RpcServer;
 use super::timelines::skip_to_term;
-use crate::types::{Entry, Membership, SnapshotMeta, TypeConfig, Vote, log_id, term_of};
+use crate::transport::history::HistoryReport;
+use crate::types::{Membership, SnapshotMeta, TypeConfig, Vote, log_id};
 
 impl RpcServer {
-    /// Checks the sender of a heartbeat.
+    /// Checks the sender of a heartbeat. It has committed entries or changed the membership up to the index `reached`.
     ///
     /// # Errors
     /// If this node has known another leader in that term.
-    pub(super) fn check_sender(&self, sender: Vote) -> io::Result<()> {
+    pub(super) fn check_sender(&self, sender: Vote, reached: u64) -> io::Result<()> {
         let is_rival = |known: Vote| {
             known.committed
                 && known.leader_id.term == sender.leader_id.term
@@ -31,40 +32,52 @@ impl RpcServer {
         if self.history.vote().is_some_and(is_rival) && !is_injected(Bug::SecondLeaderIsFollowed) {
             return Err(io::Error::other("this term has had another leader"));
         }
-
-        // After a takeover, a former voter waits for the new membership in any case.
-        let last_term = self.log.state(self.shard).last.map_or(0, |(_, term)| term);
-        if self.is_only_voter.load(Ordering::Relaxed)
-            && last_term < sender.leader_id.term
-            && self.identity.may_lead_after(last_term)
-            && !is_injected(Bug::OnlyVoterIgnoresLaterLeader)
-        {
-            self.distrust_as_only_voter();
-        }
+        self.check_progress(reached);
         Ok(())
     }
 
     /// Checks the sender of entries or of a snapshot, whose history agrees with that of this node. If it is the second leader of its term,
     /// this node can follow it only in a later one, and so causes an election.
-    pub(super) async fn check_replicating_sender(&self, sender: Vote) -> io::Result<()> {
-        let checked = self.check_sender(sender);
+    pub(super) async fn check_replicating_sender(
+        &self,
+        sender: Vote,
+        report: Option<&HistoryReport>,
+    ) -> io::Result<()> {
+        let checked = self.check_sender(sender, membership_index(report));
         if checked.is_err() {
             skip_to_term(&self.raft, sender.leader_id.term + 1).await;
         }
         checked
     }
 
-    /// Checks the last `count` entries of a request, which this log lacks.
-    pub(super) fn check_missing_entries(&self, request: &AppendEntriesRequest<TypeConfig>, count: usize) {
-        // A leader that gives up its vote proposes a new membership of that kind. A restarted leader knows no commit index yet.
-        let is_old = |entry: &&Entry| {
-            Some(entry.log_id) <= request.leader_commit
-                || term_of(&entry.log_id) < request.vote.leader_id.term
-        };
-        for entry in request.entries[request.entries.len() - count..].iter().filter(is_old) {
+    /// Checks a request of which this log lacks the last `count` entries.
+    pub(super) fn check_missing_entries(
+        &self,
+        request: &AppendEntriesRequest<TypeConfig>,
+        count: usize,
+        report: Option<&HistoryReport>,
+    ) {
+        // A restarted leader knows no commit index yet, but every membership before its latest one is committed.
+        let committed = commit_index(request).max(membership_index(report).saturating_sub(1));
+        self.check_progress(committed);
+
+        let missing = &request.entries[request.entries.len() - count..];
+        for entry in missing.iter().filter(|entry| entry.log_id.index <= committed) {
             if let EntryPayload::Membership(membership) = &entry.payload {
                 self.check_missing_membership(membership);
             }
+        }
+    }
+
+    /// No other node can commit an entry or change the membership beyond the log of the only voter.
+    fn check_progress(&self, reached: u64) {
+        if !self.is_only_voter.load(Ordering::Relaxed) || is_injected(Bug::OnlyVoterIgnoresLaterLeader) {
+            return;
+        }
+        // A takeover can. The former voter then waits for the new membership in any case.
+        let (last_index, last_term) = self.log.state(self.shard).last.unwrap_or_default();
+        if last_index < reached && self.identity.may_lead_after(last_term) {
+            self.distrust_as_only_voter();
         }
     }
 
@@ -89,4 +102,14 @@ impl RpcServer {
         self.raft.runtime_config().elect(false);
         self.identity.set_distrusted("this node lacks entries that it committed as the only voter");
     }
+}
+
+/// The commit index that a leader has sent.
+pub(super) fn commit_index(request: &AppendEntriesRequest<TypeConfig>) -> u64 {
+    request.leader_commit.map_or(0, |id| id.index)
+}
+
+/// The index of the leader's latest membership. An older release sends no report.
+fn membership_index(report: Option<&HistoryReport>) -> u64 {
+    report.map_or(0, |report| report.quorum.membership_index)
 }

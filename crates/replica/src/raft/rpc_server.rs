@@ -28,6 +28,7 @@ use super::large_writes::{self, LargeWrites};
 use super::leader_lease::Leadership;
 use super::publish_inbox::Inbox;
 use super::recovering_voter::{LogTrust, log_status};
+use super::revert_checks::commit_index;
 use super::shard_hosts::HostState;
 use super::state_machine::Event;
 use super::witness::WitnessMetadata;
@@ -414,7 +415,7 @@ impl RpcServer {
         let request =
             if is_injected(Bug::TruncateCommitted) { self.inflate_candidate_log(request) } else { request };
         if let Request::Heartbeat(heartbeat) = &request
-            && let Err(error) = self.check_sender(heartbeat.vote)
+            && let Err(error) = self.check_sender(heartbeat.vote, commit_index(heartbeat))
         {
             return failed(&error);
         }
@@ -623,9 +624,9 @@ impl RpcServer {
                     self.check_run(from)?;
                     self.history.check_append(leader.as_ref(), &request)?;
                     if sender.replace(request.vote) != Some(request.vote) {
-                        self.check_replicating_sender(request.vote).await?;
+                        self.check_replicating_sender(request.vote, leader.as_ref()).await?;
                     }
-                    self.check_missing_entries(&request, count as usize);
+                    self.check_missing_entries(&request, count as usize, leader.as_ref());
                     room.send(request);
                 }
             }
@@ -713,10 +714,10 @@ impl RpcServer {
         let snapshot = Snapshot { meta: header.meta, snapshot: transfer.finish().await? };
         self.identity.timeline_guard(from.cluster).check()?;
         if let Some(last) = snapshot.meta.last_log_id {
-            self.history.check_snapshot(leader, header.vote, last).await?;
+            self.history.check_snapshot(leader.clone(), header.vote, last).await?;
             self.identity.timeline_guard(from.cluster).check()?;
         }
-        self.check_replicating_sender(header.vote).await?;
+        self.check_replicating_sender(header.vote, leader.as_ref()).await?;
         self.check_missing_snapshot(&snapshot.meta);
         self.commit_membership(header.vote, snapshot.meta.last_log_id).await;
         let result = self.raft.install_full_snapshot(header.vote, snapshot).await;

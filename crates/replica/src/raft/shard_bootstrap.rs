@@ -98,13 +98,23 @@ impl Consensus {
 
     /// Gives the preferred leader of a new shard a head start. It uses a pre-vote, because the shard may be new only to this node.
     pub(crate) async fn favor_preferred_leader(&self, first: &Self) {
-        while self.may_be_running_elsewhere(first).await {
+        let mut reported = None;
+        while let Some(node) = self.unconfirmed_voter(first).await {
+            if reported.replace(node) != Some(node) {
+                tracing::warn!(
+                    "this node does not start a new log alone until node {node} confirms that it has not run yet"
+                );
+            }
             clock::sleep(self.timing.election.0).await;
         }
+
         let end = Instant::now() + self.timing.election.1 * HEAD_START;
         while Instant::now() < end {
             let view = self.view();
-            if view.term > 0 || !view.voters.contains(&self.identity.node_id()) {
+            // A triggered election ignores that elections are disabled.
+            let is_trusted = self.trust.is_trusted() && !self.identity.is_distrusted()
+                || is_injected(Bug::DistrustedFounderCampaigns);
+            if view.term > 0 || !view.voters.contains(&self.identity.node_id()) || !is_trusted {
                 return;
             }
             if preferred_leader(self.shard(), &view.voters, first.view().leader)
@@ -116,22 +126,22 @@ impl Consensus {
         }
     }
 
-    /// Whether the shard may already be running without this node.
+    /// A voter of shard 0 that may know this shard to be running without this node.
     ///
     /// A single founder needs no other vote. If shard 0 has other voters by now, this data directory may predate a start of the shard that
     /// they remember. So all of them must confirm that they know of none.
-    async fn may_be_running_elsewhere(&self, first: &Self) -> bool {
+    async fn unconfirmed_voter(&self, first: &Self) -> Option<NodeId> {
         let me = self.identity.node_id();
         if self.view().voters != [me] {
-            return false;
+            return None;
         }
         for id in first.view().voters.into_iter().filter(|id| *id != me) {
             let answer = self.call(id, Request::LogStatus, self.timing.write_timeout).await;
             if !matches!(answer, Ok(Response::LogStatus(status)) if status.term == 0) {
-                return true;
+                return Some(id);
             }
         }
-        false
+        None
     }
 }
 

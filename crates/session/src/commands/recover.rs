@@ -158,6 +158,11 @@ async fn accept_loss(
 
 /// Waits until log 0 has applied the writes of this node that waited for a majority.
 async fn write_barrier(node: &Node) -> Result<(), CommandError> {
+    // A witness sends no writes.
+    if node.cluster.is_witness() {
+        return Ok(());
+    }
+
     let reply = node.replica.write_internal(&[b"PING"]).await;
     // After these failures an earlier write may still commit. A lock is no reason to wait, because only a later step resolves it.
     let mut errors =

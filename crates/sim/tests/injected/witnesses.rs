@@ -81,6 +81,21 @@ fn a_recovery_that_a_witness_cannot_complete_names_one_that_works() {
 }
 
 #[test]
+fn a_witness_completes_a_recovery() {
+    let mut lab = Lab::new(1, 4, Settings { witnesses: 1, ..Settings::default() });
+    write_keys(&mut lab, 1);
+    let view = lab.c.view(1).expect("it runs");
+    let witness = (1..=4).find(|n| view.is_witness(*n as u64)).expect("one node is a witness");
+    let lost = Vec::from_iter((2..=4).filter(|n| *n != witness));
+    lost.iter().for_each(|n| lab.c.crash(*n));
+    lab.run_for(3 * SECOND);
+
+    let reply = command(&mut lab, witness, &format!("QUORATE RECOVER ACCEPT-LOSS {} {}", lost[0], lost[1]));
+    assert_eq!(lab.c.view(1).expect("it runs").members.len(), 2, "{reply}");
+    assert!(lab.check_history(&[1]).is_empty());
+}
+
+#[test]
 fn a_removal_that_cannot_finish_does_not_move_the_leadership() {
     let mut lab = Lab::new(1, 3, Settings { witnesses: 1, ..Settings::default() });
     let leader = lab.roles()[0];

@@ -22,6 +22,7 @@ use super::data_directory::{shard_count, snapshots_of};
 use super::point_in_time::{RecoveryPoint, check_rollback, roll_back};
 use super::unsafe_recovery::{SEGMENT_BYTES, SHARD, close_trusted};
 use crate::dropped::DroppedData;
+use crate::durable::durable;
 use crate::identity::Identity;
 use crate::identity::timeline::Timeline;
 use crate::raft::regions::{common_index, terms_of};
@@ -93,7 +94,7 @@ async fn drop_lost_entries(env: &Env, identity: &Arc<Identity>, later: &Timeline
     let Some(Divergence { common, drops_writes, copy }) =
         save_lost_writes(env, identity, later, &log, &recovery)?
     else {
-        return close_trusted(&open(env, dir)?).await;
+        return close_rewound(&open(env, dir)?).await;
     };
     let point = common
         .filter(|_| {
@@ -108,7 +109,7 @@ async fn drop_lost_entries(env: &Env, identity: &Arc<Identity>, later: &Timeline
             snapshots_of(env, dir, &log, SHARD)?.remove_from(point.entry)?;
             roll_back(env, dir, &log, point).await?;
             tracing::warn!(index = point.entry - 1, "rewound the log to follow the later timeline");
-            close_trusted(&log).await
+            close_rewound(&log).await
         }
         // The node would forget what it has acknowledged in the other logs.
         _ if shard_count(&log) > 1 => Err(io::Error::other(format!(
@@ -117,6 +118,14 @@ async fn drop_lost_entries(env: &Env, identity: &Arc<Identity>, later: &Timeline
             dir.display()
         ))),
         _ => start_empty(env, dir, &copy).await,
+    }
+}
+
+/// Closes a log in which log 0 has acknowledged nothing on the later timeline. Any other log keeps its loss suspicion.
+async fn close_rewound(log: &Log) -> io::Result<()> {
+    match shard_count(log) > 1 {
+        true => durable(|done| log.close_clean(done)).await,
+        false => close_trusted(log).await,
     }
 }
 

@@ -97,8 +97,9 @@ impl Operator {
         let (Some(journal), Some(token)) = (replies[2].as_bytes(), replies[4].as_int()) else {
             panic!("{} replies {replies:?}", name(n));
         };
-        let journal =
+        let journal: Vec<WriteId> =
             journal.chunks(ID_DIGITS).map(|text| parse_id(text).expect("the journal has IDs")).collect();
+        self.hosts[n].pending_in_copy.retain(|id| !journal.contains(id));
         if let Some(view) = self.view(n) {
             self.hosts[n].voters = view.voters.len();
             self.hosts[n].known.extend(view.members.into_values().map(|member| member.bus));

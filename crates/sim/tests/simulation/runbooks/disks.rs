@@ -66,9 +66,6 @@ impl Operator {
 
     /// Records the writes that a host has. If it stays a member, it must list those that are lost.
     pub(super) fn scan_disk(&mut self, n: usize) {
-        if let Some(served) = self.history.latest(n) {
-            self.hosts[n].pending_in_copy.retain(|id| !served.journal.contains(id));
-        }
         let stored = &self.read_disk(n) - &self.hosts[n].pending_in_copy;
         self.hosts[n].has_stored.extend(stored.difference(self.faults.damaged_writes.entry(n).or_default()));
     }
@@ -78,6 +75,7 @@ impl Operator {
         let stored = self.read_disk(n);
         self.history.given_up.extend(stored);
         self.hosts[n].has_stored.clear();
+        self.hosts[n].pending_in_copy.clear();
     }
 
     /// Kills a node, and gives its host an empty disk.
@@ -154,5 +152,6 @@ impl Operator {
             self.hosts[n].has_stored.remove(&id);
         }
         (self.hosts[n].is_damaged, self.hosts[n].error) = (true, None);
+        self.has_lost_data = true;
     }
 }

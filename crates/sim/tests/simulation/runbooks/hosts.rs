@@ -231,6 +231,13 @@ impl Operator {
                 self.start_shipper(n);
             }
         }
+        let is_distrusted = |it: &Cluster| it.consensus().identity().is_distrusted();
+        if !self.has_lost_data
+            && !self.history.has_violated(Promise::Heals)
+            && self.hosts[n].sim.with_cluster(&self.world, is_distrusted) == Some(true)
+        {
+            self.history.report(Promise::Heals, &format!("{} is distrusted without a cause", name(n)));
+        }
         if let Some(Err(error)) = self.hosts[n].sim.exit() {
             self.handle_exit(n, &error);
         }

@@ -85,6 +85,8 @@ struct Operator {
     has_finite_disks: bool,
     /// Whether nodes that start from now on ship backups.
     has_backups: bool,
+    /// A volume was reverted or a file was damaged at some time.
+    has_lost_data: bool,
     faults: Faults,
     history: History,
     backups: Backups,
@@ -123,6 +125,7 @@ impl Operator {
             has_same_members: false,
             has_finite_disks: false,
             has_backups: true,
+            has_lost_data: false,
             faults: Faults::default(),
             history: History::new(has_arbiter),
             events: Vec::new(),

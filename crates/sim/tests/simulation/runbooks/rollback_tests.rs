@@ -338,26 +338,36 @@ fn a_node_does_not_elect_itself_by_an_old_membership(prove: Proof) {
 }
 
 fn a_reverted_founder_does_not_start_its_log_again(prove: Proof) {
-    let scenario = || {
+    fn add_log(it: &mut Operator) {
+        it.call(0, "QUORATE SHARDS 2").expect("it serves");
+        assert!(it.run_until(20 * SECOND, |it| it.logs(0).get(1).is_some_and(|view| view.is_leader)));
+    }
+
+    fn scenario(alone: fn(&mut Operator), joined: fn(&mut Operator), log: usize) {
         let mut it = cluster(3, 0, &[&SHORT_LOGS[..], &[("shard-logs", "separate")]].concat());
-        let add_log = |it: &mut Operator| {
-            it.call(0, "QUORATE SHARDS 2").expect("it serves");
-            assert!(it.run_until(20 * SECOND, |it| it.logs(0).get(1).is_some_and(|view| view.is_leader)));
-        };
-        // Node 0 then gets no membership of log 0 in which it is the only voter.
-        let write = revert_former_only_voter(&mut it, add_log, |it| {
-            it.run_for(SECOND);
-            compact(it, &[3, 4]);
-        });
-        it.cut_off_as_only_voter(1);
+        let write = revert_former_only_voter(&mut it, alone, joined);
+        it.cut_off_as_only_voter(log);
         it.assert_only_voter_waits(1);
         it.restart(&[0]);
         it.assert_only_voter_waits(1);
 
         it.cut_off(&[], true);
         it.assert_has_write(0, write);
-    };
-    prove(scenario, &[Bug::RestartedFounderElectsAlone]);
+    }
+
+    // The snapshot of log 0 that node 0 gets has the later voters.
+    fn compact_later(it: &mut Operator) {
+        it.run_for(SECOND);
+        compact(it, &[3, 4]);
+    }
+
+    // That snapshot has no other voter, and announces log 1.
+    fn compact_alone(it: &mut Operator) {
+        add_log(it);
+        compact(it, &[0]);
+    }
+    prove(|| scenario(add_log, compact_later, 1), &[Bug::RestartedFounderElectsAlone]);
+    prove(|| scenario(compact_alone, |_| {}, 0), &[Bug::DistrustedFounderCampaigns]);
 }
 
 fn the_only_voter_of_a_copy_waits_once_it_has_met_a_later_leader(prove: Proof) {

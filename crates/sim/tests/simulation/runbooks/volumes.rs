@@ -89,7 +89,7 @@ impl Operator {
     pub(super) fn revert(&mut self, n: usize, copy: &VolumeCopy) {
         self.kill(n);
         self.give_up_disk(n);
-        self.history.interrupt(n);
+        self.has_lost_data = true;
         self.disk(n).restore(DATA, &copy.image).expect("no process uses the data directory");
         let VolumeCopy { time, timeline, serving, .. } = copy;
         self.note(format!(
