@@ -46,10 +46,10 @@ impl MarkSchedule {
     }
 }
 
-/// The write of all marks, unless there are none.
+/// The write of all marks, unless there are none. It has each mark twice, because a crash may tear the write within one.
 pub(crate) fn write_op(dir: &Path, shards: &BTreeMap<ShardId, Shard>) -> Option<Op> {
     let marks = shards.iter().filter_map(|(id, shard)| Some(encode(*id, shard.commit_mark()?)));
-    let bytes = Vec::from_iter(marks.flatten());
+    let bytes = Vec::from_iter(marks.flatten()).repeat(2);
     (!bytes.is_empty()).then(|| Op::Write {
         path: Watermark::path(dir),
         offset: MARKS_AT,
@@ -64,7 +64,7 @@ pub fn stored_commits(disk: &dyn Disk, dir: &Path) -> io::Result<BTreeMap<ShardI
     if len == 0 || is_injected(Bug::CommitIndexForgotten) {
         return Ok(BTreeMap::new());
     }
-    let bytes = read_full(disk, &path, MARKS_AT, len.min(SHARDS_MAX * MARK_BYTES))?;
+    let bytes = read_full(disk, &path, MARKS_AT, len.min(2 * SHARDS_MAX * MARK_BYTES))?;
     // A shorter list leaves older marks behind it, so the first mark of a shard counts.
     Ok(bytes.chunks_exact(MARK_BYTES).rev().filter_map(decode).collect())
 }

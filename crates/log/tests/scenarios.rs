@@ -749,3 +749,22 @@ fn a_torn_write_in_a_recycled_segment_is_detected() {
     assert!(recovery.last_group_damaged, "{recovery:?}");
     assert_eq!(log.state(S).last, Some((102, 1)));
 }
+
+#[test]
+fn a_torn_write_of_the_commit_marks_leaves_a_commit_index() {
+    let disk = TestDisk::inline();
+    let (log, _) = open(&disk);
+    log.append(S, vec![entry(0, 10), entry(1, 10), entry(2, 10)], ok());
+    log.record_commit(S, 2);
+    log.close_clean(ok());
+
+    let path = dir().join("watermark");
+    let file = disk.content(&path);
+    for at in 1024..file.len() {
+        disk.overwrite(&path, at as u64, &[!file[at]]);
+        let (log, _) = Log::open_read_only(disk.clone(), dir(), Options::default()).unwrap();
+        assert_eq!(log.committed(S), 2, "byte {at}");
+        disk.overwrite(&path, at as u64, &[file[at]]);
+    }
+    assert!(file.len() > 1024);
+}
