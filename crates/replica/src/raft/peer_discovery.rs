@@ -27,7 +27,8 @@ impl Consensus {
         let (mut since, mut said) = (Instant::now(), false);
         loop {
             clock::sleep(ROUND_INTERVAL).await;
-            if self.view().members.len() < 2 {
+            // A node whose log was emptied knows no members, but must report its address too.
+            if self.view().members.len() == 1 {
                 continue;
             }
             if self.read_age().is_some_and(|age| age < LEADERLESS_AFTER) {

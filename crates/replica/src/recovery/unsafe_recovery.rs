@@ -176,10 +176,14 @@ pub fn consistent_cut(env: &Env, dir: &Path, point: Option<RecoveryPoint>) -> io
             );
             return Err(refused(dir, &why));
         }
-        return point
-            .map_or(Ok(()), |point| point_in_time::check_rollback(env, dir, &log, point))
-            .map(|()| ends);
     }
+    if let Some(point) = point {
+        point_in_time::check_start_after_rollback(env, dir, &log, point)?;
+    }
+    if shard_count(&log) == 1 {
+        return Ok(ends);
+    }
+
     let mut shards = point_in_time::replay_dir(
         env,
         dir,

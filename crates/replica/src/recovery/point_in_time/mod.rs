@@ -329,6 +329,28 @@ pub(crate) fn check_rollback(env: &Env, dir: &Path, log: &Log, point: RecoveryPo
     refused(format!("entry {} has no command {}", point.entry, point.command))
 }
 
+/// Like [`check_rollback`], for a node that is to start on the result. Unlike a replay, it needs a snapshot if only entry 0 is purged.
+pub(crate) fn check_start_after_rollback(
+    env: &Env,
+    dir: &Path,
+    log: &Log,
+    point: RecoveryPoint,
+) -> io::Result<()> {
+    check_rollback(env, dir, log, point)?;
+
+    let shard = ShardId(point.shard as u32);
+    let snapshots = snapshots_of(env, dir, log, shard)?.all()?;
+    let keeps_snapshot =
+        snapshots.iter().any(|(meta, _)| meta.last_log_id.is_some_and(|id| id.index < point.entry));
+    if log.state(shard).purged.is_none() || keeps_snapshot {
+        return Ok(());
+    }
+    refused(format!(
+        "this data directory has no snapshot from before entry {}. `quorate restore` can still read that state from it",
+        point.entry
+    ))
+}
+
 /// The length of a batch up to the command at position `command`, counted from 1.
 fn command_offset(payload: &[u8], command: usize) -> Option<usize> {
     let (_, mut reader) = BatchReader::new(payload).ok()?;

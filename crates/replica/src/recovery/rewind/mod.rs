@@ -19,7 +19,7 @@ use quorate_env::Env;
 use quorate_log::{Log, Options, Recovery};
 
 use super::data_directory::{shard_count, snapshots_of};
-use super::point_in_time::{RecoveryPoint, check_rollback, roll_back};
+use super::point_in_time::{RecoveryPoint, check_start_after_rollback, roll_back};
 use super::unsafe_recovery::{SEGMENT_BYTES, SHARD, close_trusted};
 use crate::dropped::DroppedData;
 use crate::durable::durable;
@@ -101,7 +101,7 @@ async fn drop_lost_entries(env: &Env, identity: &Arc<Identity>, later: &Timeline
             recovery.corruption().is_none() && common == common_index(&terms_of(&log), &later.ancestry)
         })
         .map(|common| RecoveryPoint { shard: 0, entry: common + 1, command: 1 })
-        .filter(|point| check_rollback(env, dir, &log, *point).is_ok());
+        .filter(|point| check_start_after_rollback(env, dir, &log, *point).is_ok());
     match point {
         Some(point) if !drops_writes || copy.copy_files().await? => {
             let log = open(env, dir)?;

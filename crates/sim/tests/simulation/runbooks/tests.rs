@@ -31,6 +31,17 @@ fn an_old_snapshot_does_not_let_a_reverted_node_elect_itself() {
     run(191);
 }
 
+/// The fenced node has purged only entry 0, and has no snapshot from before the fork.
+#[test]
+fn a_rewind_leaves_a_directory_that_starts() {
+    run(1422);
+}
+
+#[test]
+fn an_emptied_node_is_found_at_a_new_address() {
+    run(2100);
+}
+
 /// A cluster with one node in west, which has the last host.
 fn cluster(east: usize, has_arbiter: bool) -> Operator {
     let mut operator =
