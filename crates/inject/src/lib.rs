@@ -289,6 +289,10 @@ bugs! {
     OnlyVoterIgnoresLaterLeader,
     /// A node accepts a second leader of its term, which a reverted voter has elected (R5).
     SecondLeaderIsFollowed,
+    /// A heartbeat whose previous entry conflicts truncates committed entries before the histories are compared (R5).
+    HeartbeatTruncatesCommitted,
+    /// A node keeps the commit index from the heartbeat of a leader that has another history (R5).
+    UnmatchedCommitIsKept,
     /// A member that recognizes an older copy refuses it, but does not report that to the copy (R5).
     CopyIsNotInformed,
     /// A node follows a leader whose log lacks entries that the node knows to be committed.

@@ -1,6 +1,6 @@
 //! Checks a leader's messages for signs of a reverted data directory, before Raft sees them (R5).
 //!
-//! [`history`](super::history) finds logs that contradict each other. Two effects of a revert need no contradiction:
+//! [`history`](super::history) finds logs that contradict each other, and no heartbeat may truncate a log before it does. Two effects of a revert need no contradiction:
 //!
 //! - A node is the only voter in its log, although the cluster has had other voters since. Its own vote would elect it. It becomes a
 //!   distrusted [recovering voter](super::recovering_voter), which never elects itself alone.
@@ -16,14 +16,41 @@ use quorate_inject::{Bug, is_injected};
 use super::rpc_server::RpcServer;
 use super::timelines::skip_to_term;
 use crate::transport::history::HistoryReport;
-use crate::types::{Membership, SnapshotMeta, TypeConfig, Vote, log_id};
+use crate::types::{LogId, Membership, SnapshotMeta, TypeConfig, Vote, log_id, term_of};
 
 impl RpcServer {
-    /// Checks the sender of a heartbeat. It has committed entries or changed the membership up to the index `reached`.
+    /// Checks a request without entries, which comes without a history report, and removes a commit index that it cannot verify.
     ///
     /// # Errors
-    /// If this node has known another leader in that term.
-    pub(super) fn check_sender(&self, sender: Vote, reached: u64) -> io::Result<()> {
+    /// If the sender is the second leader of its term, or if Raft would truncate a committed entry. The connection for entries then
+    /// compares the histories.
+    pub(super) fn check_heartbeat(&self, request: &mut AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
+        let replaces_committed = |previous: LogId| {
+            let own_term = self.log.term_of(self.shard, previous.index);
+            own_term.is_some_and(|term| term != term_of(&previous))
+                && previous.index <= self.history.committed()
+        };
+        // Raft rejects a deposed leader by itself, and the response makes it step down.
+        let is_deposed =
+            || self.history.vote().is_some_and(|own| own.leader_id.term > request.vote.leader_id.term);
+        if request.prev_log_id.is_some_and(replaces_committed)
+            && !is_deposed()
+            && !is_injected(Bug::HeartbeatTruncatesCommitted)
+        {
+            return Err(io::Error::other("this node has committed another entry at that index"));
+        }
+        self.check_sender(request.vote, commit_index(request))?;
+
+        // Until the logs have matched, the commit index may be of another history. openraft would keep it, and apply it to this one.
+        if request.prev_log_id.is_none() && !is_injected(Bug::UnmatchedCommitIsKept) {
+            request.leader_commit = None;
+        }
+        Ok(())
+    }
+
+    /// Checks a leader that has committed entries or changed the membership up to the index `reached`. Fails if this node has known
+    /// another leader in that term.
+    fn check_sender(&self, sender: Vote, reached: u64) -> io::Result<()> {
         let is_rival = |known: Vote| {
             known.committed
                 && known.leader_id.term == sender.leader_id.term
@@ -64,7 +91,7 @@ impl RpcServer {
         let missing = &request.entries[request.entries.len() - count..];
         for entry in missing.iter().filter(|entry| entry.log_id.index <= committed) {
             if let EntryPayload::Membership(membership) = &entry.payload {
-                self.check_missing_membership(membership);
+                self.check_missing_membership(membership, term_of(&entry.log_id));
             }
         }
     }
@@ -85,13 +112,17 @@ impl RpcServer {
     pub(super) fn check_missing_snapshot(&self, meta: &SnapshotMeta) {
         let own_last = self.log.state(self.shard).last.map(|(index, term)| log_id(term, index));
         if own_last < meta.last_log_id {
-            self.check_missing_membership(meta.last_membership.membership());
+            let term = meta.last_membership.log_id().as_ref().map_or(0, term_of);
+            self.check_missing_membership(meta.last_membership.membership(), term);
         }
     }
 
     /// Checks an old membership that this log lacks. If this node is its only voter, the node has lost it.
-    fn check_missing_membership(&self, membership: &Membership) {
-        if membership.voter_ids().eq([self.identity.node_id()]) && !is_injected(Bug::OldMembershipElectsAlone)
+    fn check_missing_membership(&self, membership: &Membership, term: u64) {
+        // No node campaigns under a membership from before a takeover.
+        if membership.voter_ids().eq([self.identity.node_id()])
+            && self.identity.may_lead_after(term)
+            && !is_injected(Bug::OldMembershipElectsAlone)
         {
             self.distrust_as_only_voter();
         }
@@ -105,7 +136,7 @@ impl RpcServer {
 }
 
 /// The commit index that a leader has sent.
-pub(super) fn commit_index(request: &AppendEntriesRequest<TypeConfig>) -> u64 {
+fn commit_index(request: &AppendEntriesRequest<TypeConfig>) -> u64 {
     request.leader_commit.map_or(0, |id| id.index)
 }
 

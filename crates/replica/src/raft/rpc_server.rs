@@ -28,7 +28,6 @@ use super::large_writes::{self, LargeWrites};
 use super::leader_lease::Leadership;
 use super::publish_inbox::Inbox;
 use super::recovering_voter::{LogTrust, log_status};
-use super::revert_checks::commit_index;
 use super::shard_hosts::HostState;
 use super::state_machine::Event;
 use super::witness::WitnessMetadata;
@@ -412,10 +411,10 @@ impl RpcServer {
             }
             other => other,
         };
-        let request =
+        let mut request =
             if is_injected(Bug::TruncateCommitted) { self.inflate_candidate_log(request) } else { request };
-        if let Request::Heartbeat(heartbeat) = &request
-            && let Err(error) = self.check_sender(heartbeat.vote, commit_index(heartbeat))
+        if let Request::Heartbeat(heartbeat) = &mut request
+            && let Err(error) = self.check_heartbeat(heartbeat)
         {
             return failed(&error);
         }
