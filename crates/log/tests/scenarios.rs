@@ -760,11 +760,11 @@ fn a_torn_write_of_the_commit_marks_leaves_a_commit_index() {
 
     let path = dir().join("watermark");
     let file = disk.content(&path);
-    for at in 1024..file.len() {
-        disk.overwrite(&path, at as u64, &[!file[at]]);
+    for (at, byte) in file.iter().enumerate().skip(1024) {
+        disk.overwrite(&path, at as u64, &[!byte]);
         let (log, _) = Log::open_read_only(disk.clone(), dir(), Options::default()).unwrap();
         assert_eq!(log.committed(S), 2, "byte {at}");
-        disk.overwrite(&path, at as u64, &[file[at]]);
+        disk.overwrite(&path, at as u64, &[*byte]);
     }
     assert!(file.len() > 1024);
 }

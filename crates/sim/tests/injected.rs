@@ -76,7 +76,7 @@ fn chosen(scenarios: &[Scenario]) -> impl Iterator<Item = &Scenario> {
 /// The first seed with which the scenario of a bug catches it. [`prove`] fails if a seed is out of date.
 fn catching_seed(bug: Bug) -> u64 {
     match bug {
-        Bug::ReusedIdentity | Bug::TruncatedSuffixReturns => 1,
+        Bug::TruncatedSuffixReturns => 1,
         Bug::CachesOutliveSnapshot | Bug::SkipFsync => 2,
         Bug::TruncateCommitted => 3,
         Bug::FoundSnapshotNotSynced => 4,

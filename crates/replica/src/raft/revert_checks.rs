@@ -13,10 +13,10 @@ use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 use quorate_inject::{Bug, is_injected};
 
-use super::rpc_server::RpcServer;
+use super::rpc_server::{RpcServer, holds};
 use super::timelines::skip_to_term;
 use crate::transport::history::HistoryReport;
-use crate::types::{LogId, Membership, SnapshotMeta, TypeConfig, Vote, log_id, term_of};
+use crate::types::{Entry, LogId, Membership, SnapshotMeta, TypeConfig, Vote, log_id, term_of};
 
 impl RpcServer {
     /// Checks a request without entries, which comes without a history report, and removes a commit index that it cannot verify.
@@ -42,13 +42,14 @@ impl RpcServer {
         self.check_sender(request.vote, commit_index(request))?;
 
         // Until the logs have matched, the commit index may be of another history. openraft would keep it, and apply it to this one.
-        if request.prev_log_id.is_none() && !is_injected(Bug::UnmatchedCommitIsKept) {
+        let is_matched = request.prev_log_id.is_some_and(|previous| holds(&self.log, self.shard, previous));
+        if !is_matched && !is_injected(Bug::UnmatchedCommitIsKept) {
             request.leader_commit = None;
         }
         Ok(())
     }
 
-    /// Checks a leader that has committed entries or changed the membership up to the index `reached`. Fails if this node has known
+    /// Checks a leader that has committed the entries up to the index `reached`. Fails if this node has known
     /// another leader in that term.
     fn check_sender(&self, sender: Vote, reached: u64) -> io::Result<()> {
         let is_rival = |known: Vote| {
@@ -70,7 +71,7 @@ impl RpcServer {
         sender: Vote,
         report: Option<&HistoryReport>,
     ) -> io::Result<()> {
-        let checked = self.check_sender(sender, membership_index(report));
+        let checked = self.check_sender(sender, committed_by_report(report));
         if checked.is_err() {
             skip_to_term(&self.raft, sender.leader_id.term + 1).await;
         }
@@ -84,19 +85,22 @@ impl RpcServer {
         count: usize,
         report: Option<&HistoryReport>,
     ) {
-        // A restarted leader knows no commit index yet, but every membership before its latest one is committed.
-        let committed = commit_index(request).max(membership_index(report).saturating_sub(1));
+        let committed = commit_index(request).max(committed_by_report(report));
         self.check_progress(committed);
 
-        let missing = &request.entries[request.entries.len() - count..];
-        for entry in missing.iter().filter(|entry| entry.log_id.index <= committed) {
+        // An older release sends no report. Its entries of earlier terms are probably committed.
+        let is_old = |entry: &&Entry| {
+            entry.log_id.index <= committed
+                || report.is_none() && term_of(&entry.log_id) < request.vote.leader_id.term
+        };
+        for entry in request.entries[request.entries.len() - count..].iter().filter(is_old) {
             if let EntryPayload::Membership(membership) = &entry.payload {
                 self.check_missing_membership(membership, term_of(&entry.log_id));
             }
         }
     }
 
-    /// No other node can commit an entry or change the membership beyond the log of the only voter.
+    /// No other node can commit an entry beyond the log of the only voter.
     fn check_progress(&self, reached: u64) {
         if !self.is_only_voter.load(Ordering::Relaxed) || is_injected(Bug::OnlyVoterIgnoresLaterLeader) {
             return;
@@ -140,7 +144,8 @@ fn commit_index(request: &AppendEntriesRequest<TypeConfig>) -> u64 {
     request.leader_commit.map_or(0, |id| id.index)
 }
 
-/// The index of the leader's latest membership. An older release sends no report.
-fn membership_index(report: Option<&HistoryReport>) -> u64 {
-    report.map_or(0, |report| report.quorum.membership_index)
+/// An estimate of the commit index, which a restarted leader does not know yet. It covers all memberships but the latest, and those
+/// are committed. It may cover other entries that are not, which at worst makes a node wait for its leader.
+fn committed_by_report(report: Option<&HistoryReport>) -> u64 {
+    report.map_or(0, |report| report.quorum.membership_index.saturating_sub(1))
 }

@@ -748,12 +748,17 @@ impl RpcServer {
     }
 }
 
+/// Whether the log has this entry, or has purged its index.
+pub(super) fn holds(log: &Log, shard: ShardId, id: LogId) -> bool {
+    match log.term_of(shard, id.index) {
+        Some(term) => term == term_of(&id),
+        None => log.state(shard).purged.is_some_and(|(purged, _)| id.index <= purged),
+    }
+}
+
 /// The number and the bytes of those entries of a message that the log lacks. A new leader also sends entries that a follower has.
 fn entries_to_write(log: &Log, shard: ShardId, entries: &[Entry], message_bytes: u64) -> (u64, u64) {
-    let is_held = |entry: &&Entry| match log.term_of(shard, entry.log_id.index) {
-        Some(term) => term == term_of(&entry.log_id),
-        None => log.state(shard).purged.is_some_and(|(purged, _)| entry.log_id.index <= purged),
-    };
+    let is_held = |entry: &&Entry| holds(log, shard, entry.log_id);
     let (mut count, mut bytes) = (entries.len() as u64, message_bytes);
     for entry in entries.iter().take_while(is_held) {
         count -= 1;

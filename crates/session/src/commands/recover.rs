@@ -19,6 +19,8 @@ const USAGE: CommandError = CommandError::fixed("ERR usage: QUORATE RECOVER [ACC
 const NOT_OPEN: CommandError = CommandError::fixed("a new log is not open yet");
 /// How long each step after the forced membership is retried.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the reply waits until this node has stored that it is trusted again.
+const TRUST_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 pub(super) async fn execute(Task { node, connection, args, .. }: Task) {
@@ -152,6 +154,12 @@ async fn accept_loss(
         if !is_injected(Bug::RecoverySkipsResync) {
             retry(async || quorate_rebalance::resync_shards(gateway).await).await?;
         }
+    }
+
+    // While this node is distrusted, a restart or a new log would need another recovery. An absent host of a log can prolong that.
+    let began = Instant::now();
+    while node.cluster.consensus().identity().is_distrusted() && began.elapsed() < TRUST_TIMEOUT {
+        clock::sleep(RETRY_PAUSE).await;
     }
     Ok(logs)
 }

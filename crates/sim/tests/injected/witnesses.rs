@@ -91,6 +91,7 @@ fn a_witness_completes_a_recovery() {
     lab.run_for(3 * SECOND);
 
     let reply = command(&mut lab, witness, &format!("QUORATE RECOVER ACCEPT-LOSS {} {}", lost[0], lost[1]));
+    assert!(reply.starts_with("Some(Array("), "{reply}");
     assert_eq!(lab.c.view(1).expect("it runs").members.len(), 2, "{reply}");
     assert!(lab.check_history(&[1]).is_empty());
 }

@@ -329,7 +329,7 @@ pub(crate) fn check_rollback(env: &Env, dir: &Path, log: &Log, point: RecoveryPo
     refused(format!("entry {} has no command {}", point.entry, point.command))
 }
 
-/// Like [`check_rollback`], for a node that is to start on the result. Unlike a replay, it needs a snapshot if only entry 0 is purged.
+/// Like [`check_rollback`], for a node that is to start on the result. It needs a snapshot even if only entry 0 is purged.
 pub(crate) fn check_start_after_rollback(
     env: &Env,
     dir: &Path,
@@ -346,7 +346,7 @@ pub(crate) fn check_start_after_rollback(
         return Ok(());
     }
     refused(format!(
-        "this data directory has no snapshot from before entry {}. `quorate restore` can still read that state from it",
+        "this data directory has no snapshot from before entry {}. Use the data directory of another node, or a backup",
         point.entry
     ))
 }

@@ -332,6 +332,7 @@ fn a_node_does_not_elect_itself_by_an_old_membership(prove: Proof) {
         [3, 4].into_iter().for_each(|n| it.destroy(n));
         it.cut_off(&[], true);
         it.insist(&[0], "QUORATE RECOVER ACCEPT-LOSS").expect("the log has no trusted voter");
+        it.restart(&[0]);
         it.next_write(0);
     };
     prove(is_recovered, &[]);
