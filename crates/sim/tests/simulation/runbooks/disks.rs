@@ -58,6 +58,11 @@ impl Operator {
         stored
     }
 
+    /// Whether a rewind has set files of a host aside. It may have emptied the log.
+    pub(super) fn has_dropped_data(&self, n: usize) -> bool {
+        files(&self.disk(n), DATA).iter().any(|(path, _)| path.starts_with(DROPPED))
+    }
+
     /// Whether the log or a snapshot of a host has a write. What a rewind has set aside does not count.
     pub(super) fn has_data(&self, n: usize) -> bool {
         let mut files = ["data/log", "data/snapshots"].into_iter().flat_map(|dir| files(&self.disk(n), dir));

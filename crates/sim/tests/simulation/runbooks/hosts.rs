@@ -235,6 +235,7 @@ impl Operator {
         if !self.has_lost_data
             && !self.history.has_violated(Promise::Heals)
             && self.hosts[n].sim.with_cluster(&self.world, is_distrusted) == Some(true)
+            && !self.has_dropped_data(n)
         {
             self.history.report(Promise::Heals, &format!("{} is distrusted without a cause", name(n)));
         }
