@@ -1,6 +1,7 @@
 //! Checks a leader's messages for signs of a reverted data directory, before Raft sees them (R5).
 //!
-//! [`history`](super::history) finds logs that contradict each other, and no heartbeat may truncate a log before it does. Two effects of a revert need no contradiction:
+//! [`history`](super::history) finds logs that contradict each other, and no heartbeat may truncate a log before it does. Two
+//! effects of a revert need no contradiction:
 //!
 //! - A node is the only voter in its log, although the cluster has had other voters since. Its own vote would elect it. It becomes a
 //!   distrusted [recovering voter](super::recovering_voter), which never elects itself alone.
@@ -49,8 +50,7 @@ impl RpcServer {
         Ok(())
     }
 
-    /// Checks a leader that has committed the entries up to the index `reached`. Fails if this node has known
-    /// another leader in that term.
+    /// Checks a leader that has committed the entries up to the index `reached`. Fails if this node has known another leader in that term.
     fn check_sender(&self, sender: Vote, reached: u64) -> io::Result<()> {
         let is_rival = |known: Vote| {
             known.committed
