@@ -277,7 +277,9 @@ def test_spread_shards_their_moves_and_a_lost_quorum(make_cluster, browser):
 
     def remote_shard():
         shards = [as_map(shard) for shard in node.call("QUORATE", "SHARDS")]
-        return node.status()["slots-to-move"] == 0 and next((s for s in shards if len(s["nodes"]) == 3 and 1 not in s["nodes"]), None)
+        groups = {tuple(shard["nodes"]) for shard in shards if shard["log"] > 0}
+        is_placed = sorted(id for group in groups for id in group) == [1, 2, 3, 4, 5, 6] and node.status()["slots-to-move"] == 0
+        return is_placed and next((s for s in shards if len(s["nodes"]) == 3 and 1 not in s["nodes"]), None)
 
     shard = eventually(remote_shard, "node 1 lacks a shard", timeout=120)
     tag = next(f"{{{n}}}" for n in range(100) if node.call("QUORATE", "SLOTS", "OF", n) == shard["shard"])
@@ -304,10 +306,11 @@ def test_spread_shards_their_moves_and_a_lost_quorum(make_cluster, browser):
     browser.sees("#moves", f"adding a replica on node 1; removing the replica on node {log['voters'][0]}")
     browser.open(node, "shards")
 
-    learners = [id for id in shard["nodes"] if node.roles()[id] == "learner"]
-    for id in learners[:2]:
+    # Log 0 keeps its majority, because these include at most one of its voters.
+    lost = sorted(shard["nodes"], key=lambda id: node.roles()[id] != "learner")[:2]
+    for id in lost:
         cluster.node(id).kill()
-    browser.sees("#shard-list tr", f"Shard {shard['shard']} no quorum", *(f"node {id}: unreachable" for id in learners[:2]))
+    browser.sees("#shard-list tr", f"Shard {shard['shard']} no quorum", *(f"node {id}: unreachable" for id in lost))
     browser.go("overview")
     browser.sees(".tile", "Cluster Partly down")
 

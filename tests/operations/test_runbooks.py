@@ -298,6 +298,8 @@ def graceful_shutdown(page):
 def rolling_restart(page):
     nodes = page.start_cluster()
     fill(nodes[0])
+    # A node redirects clients only to a member that it has seen respond.
+    eventually(lambda: nodes[0].info("replication")["connected_slaves"] == "2", "the first node sees the others")
     processes = {node.process.pid for node in nodes}
     client, stopping = redis.Redis(nodes[0].host, nodes[0].port, protocol=3, retry=Retry(NoBackoff(), 0)), threading.Event()
 
