@@ -158,7 +158,13 @@ async fn accept_loss(
 
     // While this node is distrusted, a restart or a new log would need another recovery. An absent host of a log can prolong that.
     let began = Instant::now();
-    while node.cluster.consensus().identity().is_distrusted() && began.elapsed() < TRUST_TIMEOUT {
+    while node.cluster.consensus().identity().is_distrusted() {
+        if began.elapsed() > TRUST_TIMEOUT {
+            tracing::warn!(
+                "not all logs of this node have caught up: a restart now may need another recovery"
+            );
+            break;
+        }
         clock::sleep(RETRY_PAUSE).await;
     }
     Ok(logs)

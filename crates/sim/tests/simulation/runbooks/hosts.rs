@@ -37,6 +37,8 @@ pub(super) struct Host {
     /// The writes on its reverted volume that were acknowledged only after the copy, and that it has not served since. The node cannot
     /// tell them from entries that were never committed.
     pub(super) pending_in_copy: BTreeSet<WriteId>,
+    /// A rewind has emptied its log, and it has not caught up since.
+    was_emptied: bool,
     pub(super) ships_backups: bool,
     pub(super) copies: Vec<Rc<VolumeCopy>>,
     pub(super) restart_at: Option<Duration>,
@@ -88,6 +90,7 @@ impl Operator {
             voters: 0,
             has_stored: BTreeSet::new(),
             pending_in_copy: BTreeSet::new(),
+            was_emptied: false,
             ships_backups: false,
             copies: Vec::new(),
             restart_at: None,
@@ -231,19 +234,31 @@ impl Operator {
                 self.start_shipper(n);
             }
         }
-        let is_distrusted = |it: &Cluster| it.consensus().identity().is_distrusted();
-        if !self.has_lost_data
-            && !self.history.has_violated(Promise::Heals)
-            && self.hosts[n].sim.with_cluster(&self.world, is_distrusted) == Some(true)
-            && !self.has_dropped_data(n)
-        {
-            self.history.report(Promise::Heals, &format!("{} is distrusted without a cause", name(n)));
-        }
+        self.check_trust(n);
         if let Some(Err(error)) = self.hosts[n].sim.exit() {
             self.handle_exit(n, &error);
         }
         if self.hosts[n].restart_at.is_some_and(|time| time <= self.now()) {
             self.start(n);
+        }
+    }
+
+    /// Only a node that has lost entries may be distrusted.
+    fn check_trust(&mut self, n: usize) {
+        if self.has_lost_data || self.history.has_violated(Promise::Heals) {
+            return;
+        }
+        let look = |it: &Cluster| (it.consensus().identity().is_distrusted(), it.view().last);
+        let Some((is_distrusted, last)) = self.hosts[n].sim.with_cluster(&self.world, look) else { return };
+
+        // A rewind may empty the log. That excuses the node until it serves and is trusted.
+        if last == 0 && !self.hosts[n].was_emptied {
+            self.hosts[n].was_emptied = self.has_dropped_data(n);
+        } else if last > 0 && !is_distrusted && self.history.latest(n).is_some() {
+            self.hosts[n].was_emptied = false;
+        }
+        if is_distrusted && !self.hosts[n].was_emptied {
+            self.history.report(Promise::Heals, &format!("{} is distrusted without a cause", name(n)));
         }
     }
 

@@ -198,13 +198,15 @@ impl Operator {
         replies
     }
 
-    /// Repeats a command at the nodes of a region until `is_done` accepts the reply. Returns that, and the node.
-    fn repeat(&mut self, r: usize, line: &str, is_done: impl Fn(&Value) -> bool) -> (Value, usize) {
+    /// Repeats a command at the nodes of a region until `is_done` accepts the reply. Returns that, and the nodes that it has tried.
+    fn repeat(&mut self, r: usize, line: &str, is_done: impl Fn(&Value) -> bool) -> (Value, Vec<usize>) {
+        let mut tried = Vec::new();
         let (words, end) = (vec![line.split(' ').map(Into::into).collect()], self.world.now() + PATIENCE);
         while !self.has_failed() {
             let n = self.rng.usize(..self.regions[r].hosts.len());
+            tried.push(n);
             match self.pipeline(r, n, &words).pop() {
-                Some(reply) if is_done(&reply) => return (reply, n),
+                Some(reply) if is_done(&reply) => return (reply, tried),
                 reply if self.world.now() > end => {
                     let info = [vec![b"INFO".to_vec(), b"replication".to_vec()]];
                     let infos =
@@ -222,16 +224,16 @@ impl Operator {
                 _ => self.run_for(200 * MS),
             }
         }
-        (Value::Null, 0)
+        (Value::Null, tried)
     }
 
-    /// Repeats a command until it succeeds, and returns the node that has executed it.
-    fn insist(&mut self, r: usize, line: &str) -> usize {
+    /// Repeats a command until it succeeds, and returns the nodes that it has tried. The last one has executed it.
+    fn insist(&mut self, r: usize, line: &str) -> Vec<usize> {
         self.note(format!("{}> {line}", NAMES[r]));
         self.repeat(r, line, |reply| reply.as_error().is_none()).1
     }
 
-    fn join(&mut self, r: usize) -> usize {
+    fn join(&mut self, r: usize) -> Vec<usize> {
         self.insist(r, &format!("QUORATE REGION JOIN {}", self.addresses_of(self.primary)))
     }
 

@@ -77,14 +77,14 @@ impl Operator {
         self.start_all(r);
         self.wait(0..3000);
         self.regions[r].has_clients = false;
-        let last = self.join(r);
+        let tried = self.join(r);
         let files_of = |n: usize| {
             let disk = self.world.disk(self.machines(r)[n]);
             let names = disk.list(DATA).into_iter().filter(|name| name.starts_with("lost-writes-"));
             Vec::from_iter(names.map(|name| disk.read(Path::new(DATA).join(name)).expect("it is listed")))
         };
         // An attempt that fails on one node may have begun the join. Only that node is certain to have saved the writes.
-        let nodes = [last].into_iter().chain(0..self.regions[r].hosts.len());
+        let nodes = tried.into_iter().rev();
         let files = nodes.map(files_of).find(|files| !files.is_empty()).unwrap_or_default();
 
         self.share();
