@@ -109,7 +109,8 @@ def test_eviction_asks_the_regions_that_it_reaches(region):
     hot = [f"hot:{n}" for n in range(30)]
     west.call("MSET", *(word for key in hot for word in (key, 1)))
     west.call("MGET", *hot * 200)
-    east.call("CONFIG", "SET", "maxmemory", counted_memory(east) + 1_000_000)
+    # With room for only a few pages, a burst of writes can leave nothing to evict but the hot keys.
+    east.call("CONFIG", "SET", "maxmemory", counted_memory(east) + 10_000_000)
     for n in range(600):
         eventually(lambda n=n: east.call("SET", f"page:{n}", "x" * 50_000), "there is room")
     eventually(lambda: int(east.info("stats")["evicted_keys"]) > 200, "east evicts")
