@@ -17,9 +17,11 @@ fn setting(node: &Node) -> String {
 }
 
 /// Tells the leader that this node is stopping, and waits until it is no longer advertised.
+///
+/// It does so if any node is advertised. The leader may have chosen this one in an entry that it has not applied yet, or choose it later.
 pub(crate) async fn withdraw(node: &Node) {
     let id = node.cluster.node_id();
-    if node.shards.is_advertised(id) && node.cluster.liveness().failures_to_spare() > Some(0) {
+    if node.shards.advertised(0).is_some() && node.cluster.liveness().failures_to_spare() > Some(0) {
         let withdrawn = async {
             node.replica.write_internal(&[b"\0directory.set", setting(node).as_bytes(), b""]).await;
             while node.shards.is_advertised(id) {
