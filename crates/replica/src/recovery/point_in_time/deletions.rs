@@ -37,6 +37,16 @@ pub struct MassDeletion {
     pub after: usize,
 }
 
+impl MassDeletion {
+    /// Counts one part of the command, which has changed the number of keys from `before` to `after`.
+    fn add_part(&mut self, [before, after]: [usize; 2]) {
+        // Entries of different logs have no order within a millisecond, so an earlier write may have been replayed after the first part.
+        let missed = before.saturating_sub(self.after + after);
+        self.before += missed;
+        self.after = self.after + missed + after - before;
+    }
+}
+
 /// The result of searching a data directory or a backup location for mass deletions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeletionReport {
@@ -75,7 +85,7 @@ impl DeletionReport {
         let outcome = found.replay(shards);
         shards.resolve_locks(|tid, shard, counts| found.note_participant(tid, shard, counts));
         found.end_merge();
-        found.end_drops(|_, _| true);
+        found.end_drops(|_| true);
         self.deletions.append(&mut found.deletions);
         self.deletions.sort_by_key(|deletion| deletion.time_ms);
         self.to = shards.replays[0].keyspace.index();
@@ -100,6 +110,8 @@ struct IndexDrop {
     /// The indexes that cover its first key. It ends when one of them is dropped.
     indexes: Vec<Vec<u8>>,
     last_ms: u64,
+    /// When the index was dropped. Deletes of that millisecond in other logs may be replayed later.
+    dropped_ms: Option<u64>,
 }
 
 impl DeletionFinder {
@@ -119,7 +131,7 @@ impl DeletionFinder {
     /// Examines an entry. `counts` has the number of keys before each command and after the last.
     fn note(&mut self, keyspace: &Keyspace, shard: usize, entry: &Entry, counts: &[usize]) {
         let Ok((_, mut reader)) = BatchReader::new(&entry.payload) else { return };
-        self.end_drops(|_, drop| keyspace.time_ms() > drop.last_ms + DROP_IDLE_MS);
+        self.end_drops(|drop| keyspace.time_ms() > drop.dropped_ms.unwrap_or(drop.last_ms + DROP_IDLE_MS));
         let is_installing = keyspace.regions().is_some_and(Regions::is_installing);
         let elements = std::iter::from_fn(|| reader.next_element().ok().flatten());
         for ((command, pair), element) in (1..).zip(counts.windows(2)).zip(elements) {
@@ -143,9 +155,14 @@ impl DeletionFinder {
                     let indexes = Vec::from_iter(covering.map(|(_, index)| index.name.clone()));
                     let name = if let [only] = &indexes[..] { &only[..] } else { b"..." };
                     let first = deletion((Some(user), text(&[b"FT.DROPINDEX", name, b"DD"])));
-                    IndexDrop { deletion: MassDeletion { after: before, ..first }, indexes, last_ms: 0 }
+                    IndexDrop {
+                        deletion: MassDeletion { after: before, ..first },
+                        indexes,
+                        last_ms: 0,
+                        dropped_ms: None,
+                    }
                 });
-                drop.deletion.after = (drop.deletion.after + after).saturating_sub(before);
+                drop.deletion.add_part([before, after]);
                 drop.last_ms = keyspace.time_ms();
             }
             match TxnRecord::of(&element) {
@@ -179,15 +196,16 @@ impl DeletionFinder {
             self.end_merge();
         }
         if shard == 0 {
-            self.end_drops(|db, drop| {
-                drop.indexes.iter().any(|name| keyspace.search_indexes().resolve(db, name).is_none())
-            });
+            for ((_, db), drop) in &mut self.drops {
+                if drop.indexes.iter().any(|name| keyspace.search_indexes().resolve(*db, name).is_none()) {
+                    drop.dropped_ms.get_or_insert(keyspace.time_ms());
+                }
+            }
         }
     }
 
-    fn end_drops(&mut self, has_ended: impl Fn(usize, &IndexDrop) -> bool) {
-        let ended =
-            self.drops.extract_if(.., |(_, db), drop| has_ended(*db, drop)).map(|(_, drop)| drop.deletion);
+    fn end_drops(&mut self, has_ended: impl Fn(&IndexDrop) -> bool) {
+        let ended = self.drops.extract_if(.., |_, drop| has_ended(drop)).map(|(_, drop)| drop.deletion);
         self.deletions.extend(ended.filter(|drop| is_mass_deletion(drop.before, drop.after)));
     }
 
@@ -197,7 +215,7 @@ impl DeletionFinder {
 
     fn note_participant(&mut self, tid: TxnId, shard: usize, [before, after]: [usize; 2]) {
         let Some((mut deletion, mut left)) = self.open.remove(&tid) else { return };
-        deletion.after = (deletion.after + after).saturating_sub(before);
+        deletion.add_part([before, after]);
         left.remove(&(shard as u64));
         if !left.is_empty() {
             self.open.insert(tid, (deletion, left));
@@ -265,5 +283,21 @@ fn shortened(text: String) -> String {
     match text.char_indices().nth(SHOWN_BYTES) {
         Some((end, _)) => format!("{}…", &text[..end]),
         None => text,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_that_were_replayed_late_count_as_deleted() {
+        let point = RecoveryPoint { shard: 0, entry: 1, command: 1 };
+        let (user, command) = Default::default();
+        let mut deletion = MassDeletion { point, time_ms: 0, user, command, before: 22, after: 22 };
+        deletion.add_part([22, 10]);
+        // Another log has added 8 keys in the same millisecond.
+        deletion.add_part([18, 0]);
+        assert_eq!((deletion.before, deletion.after), (30, 0));
     }
 }
