@@ -95,7 +95,7 @@ def test_cursors_are_bounded_in_time_number_and_memory(nodes):
         eventually(lambda: counter(nodes[0], "cursors") == 0, "both have expired")
         refused(c, "not found", *read(cursor))
         cursors = {c.call(*AGGREGATE)[1] for _ in range(128)}
-        assert len(cursors) == 128 and max(cursors) < 2**53
+        assert len(cursors) == 128 and max(cursors) < 2**31
         refused(c, "too many cursors", *AGGREGATE)
         c.call(*read(cursors.pop()))
         assert c.call(*AGGREGATE)[1]

@@ -335,3 +335,25 @@ def test_a_divergence_from_a_release_is_repaired_before_the_version_is_raised(ma
     eventually(lambda: "a snapshot was copied" in restored.log(), "three nodes decide")
     restored.wait_answers()
     assert (len(entries()), first.status()["level"]) == (1, 7)
+
+
+def test_a_scan_continues_through_an_upgrade(make_cluster, released, shards):
+    cluster = start_released(make_cluster, released, shards)
+    node, keys = cluster.nodes[0], [b"key:%d" % n for n in range(500)]
+    for key in keys:
+        node.call("SET", key, 1)
+    cursor, found = node.call("SCAN", 0)
+    for member in cluster.nodes:
+        member.terminate()
+        member.program = None
+        member.restart()
+        cluster.wait_voters(3)
+        cursor, page = eventually(lambda: node.call("SCAN", cursor), "the scan continues")  # noqa: B023
+        found += page
+    assert int(cursor) >= 2**31, "older nodes can continue it"
+    cluster.raise_level()
+    while cursor != b"0":
+        cursor, page = node.call("SCAN", cursor)
+        found += page
+        assert int(cursor) < 2**31
+    assert set(found) == set(keys)

@@ -113,6 +113,12 @@ pub struct Behaviour {
     pub has_module_types: bool,
     /// Search indexes can be defined, and flushes drop their definitions.
     pub has_search: bool,
+    /// The cursors of SCAN, its variants and FT.CURSOR fit 31 bits.
+    pub has_short_cursors: bool,
+    /// A job fails if a UID in its `AFTER` names a job that was lost, and its inputs keep the order of `AFTER`.
+    pub checks_dependencies: bool,
+    /// INFO in a script has `cluster_enabled`, and the real `avg_ttl`.
+    pub extends_script_info: bool,
     /// Every command is charged for its work and its memory, and a request beyond its limits fails.
     pub charges_commands: bool,
     /// ONCE sessions, cache leases, blocked commands, scripts and users are each limited to a share of `maxmemory`.
@@ -176,6 +182,9 @@ impl Behaviour {
             identifies_jobs: eight,
             has_module_types: eight,
             has_search: eight,
+            has_short_cursors: level >= 9,
+            checks_dependencies: level >= 9,
+            extends_script_info: level >= 9,
             charges_commands: level >= 9,
             bounds_bookkeeping: level >= 9,
             skips_unaffected_state: level >= 9,

@@ -213,6 +213,8 @@ bugs! {
     DependentRunsEarly,
     /// A job keeps waiting for a dependency that has failed.
     DependentWaitsForFailedJob,
+    /// A job runs although a UID among its dependencies names a job that was lost.
+    LostDependencyIsIgnored,
     /// A claim that no worker has started uses up an attempt when it expires (R70).
     UnstartedClaimCounts,
     /// A repeated QPOP request claims other jobs instead of returning those of its lost reply.

@@ -106,6 +106,7 @@ pub use command::invoke::searches::{Searched, Searcher};
 pub use command::routing::{ShardSet, keys_of};
 pub use command::scripts::node_queries::slowlog_count;
 pub use command::scripts::search_use::SearchUse;
+pub use command::types::scan::CursorFormat;
 pub use entry::parallel::{ParallelRead, RUN_MAX, Workers};
 pub use entry::prefetch::KeyName;
 pub use entry::timers::{JobStatus, QueueStats};

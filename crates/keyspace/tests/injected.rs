@@ -192,6 +192,7 @@ const BUGS: &[(Bug, Test)] = &[
     ),
     (Bug::UnstartedClaimCounts, Test::Rule(jobs::workers::only_a_started_claim_uses_an_attempt)),
     (Bug::RepeatedClaimTakesMore, Test::Rule(jobs::workers::a_repeated_request_gets_the_same_claims)),
+    (Bug::LostDependencyIsIgnored, Test::Rule(jobs::workers::a_lost_dependency_fails_its_dependents)),
     (Bug::EarlierJobAnswers, Test::Rule(jobs::workers::an_id_names_one_job)),
     (Bug::NeededResultIsDropped, Test::Rule(jobs::workers::a_result_lasts_while_a_dependent_may_run)),
     (

@@ -324,6 +324,7 @@ pub(crate) struct Inner {
     /// The latencies of writes and of reads.
     latencies: (Histogram, Histogram),
     last_snapshot_ms: u64,
+    snapshot_times: log_compaction::SnapshotTimes,
     /// The keyspace's write count at the last snapshot.
     saved_version: u64,
 }
@@ -463,6 +464,7 @@ impl Replica {
             time_before_start,
             latencies: Default::default(),
             last_snapshot_ms: consensus.clock().now_ms(),
+            snapshot_times: Default::default(),
             saved_version,
         };
         inner.note_snapshot(inner.growth.last_snapshot_bytes);
@@ -989,6 +991,19 @@ impl Replica {
     #[must_use]
     pub fn last_snapshot_ms(&self) -> u64 {
         self.shared.inner.borrow().last_snapshot_ms
+    }
+
+    /// How long the last snapshot since the start of this node has taken.
+    #[must_use]
+    pub fn last_snapshot_duration(&self) -> Option<Duration> {
+        self.shared.inner.borrow().snapshot_times.last
+    }
+
+    /// How long the snapshot in progress has taken so far.
+    #[must_use]
+    pub fn current_snapshot_duration(&self) -> Option<Duration> {
+        let began = self.shared.inner.borrow().snapshot_times.began;
+        began.filter(|_| self.snapshots_in_progress() > 0).map(|began| began.elapsed())
     }
 
     /// The size of the last snapshot.

@@ -41,7 +41,7 @@ mod stats;
 pub use commands::table::session_commands;
 pub use connection::Connection;
 pub use node::defrag::Pages;
-pub use node::{ConfigFile, Node, Process, Rewrite};
+pub use node::{ConfigFile, Node, Process, Program, Rewrite};
 pub use origins::{LARGE_BYTES, OriginRequest, OriginResponse, OriginTransport};
 pub use regions::status::{ActiveRegion, ActiveRegions};
 pub use search::SearchCounters;
@@ -52,4 +52,4 @@ pub use settings::changes::{Configured, Sources};
 pub use stats::audit;
 pub use stats::availability::{Downtime, record_outages};
 
-pub use stats::totals::NodeTotals;
+pub use stats::totals::{NodeTotals, ReplicationTotals};

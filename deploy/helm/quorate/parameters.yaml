@@ -38,6 +38,7 @@ types:
   activerehashing: yes-no
   always-show-logo: yes-no
   announce: text
+  announce-mode: other
   announce-role: other
   aof-disable-auto-gc: yes-no
   aof-load-truncated: yes-no

@@ -253,6 +253,8 @@ getters! {
     upgrade_after: Option<Duration> = "upgrade-after" |slot| u64::try_from(slot.number()).ok().map(Duration::from_secs);
     /// The minimum number of voters besides the leader for writes to be accepted.
     min_replicas_to_write: usize = "min-replicas-to-write" size;
+    /// Whether every node claims to be one standalone primary.
+    announces_standalone: bool = "announce-mode" |slot| slot.number() != 0;
     /// The role that nodes report.
     announce_role: AnnounceRole = "announce-role" |slot| match slot.number() {
         0 => AnnounceRole::Actual,

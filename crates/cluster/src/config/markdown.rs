@@ -167,7 +167,7 @@ const SUBJECTS: &[(&str, Members)] = &[
     (
         "Clients",
         Members::Named(
-            "timeout maxclients client-* proto-max-bulk-len announce-role sentinel-master-name \
+            "timeout maxclients client-* proto-max-bulk-len announce-* sentinel-master-name \
              tracking-table-max-keys notify-keyspace-events shutdown-drain moving-notice quorum-loss-disconnect",
         ),
     ),

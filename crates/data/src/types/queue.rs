@@ -149,6 +149,8 @@ pub struct Queue {
     settings: Settings,
     /// The highest job number assigned so far.
     last_number: u64,
+    /// The highest number of a job that was [lost](Self::may_have_lost), or 0.
+    last_lost: u64,
     jobs: Tree<Arc<Job>>,
     /// Jobs by name: index 0 for unfinished jobs, index 1 for finished ones.
     names: [Tree<(Box<[u8]>, u64)>; 2],
@@ -196,6 +198,8 @@ pub struct Queue {
     cancels_schedules: bool,
     /// [`Behaviour::identifies_jobs`]. It is not stored either.
     identifies_jobs: bool,
+    /// [`Behaviour::checks_dependencies`]. It is not stored either.
+    notes_lost_jobs: bool,
 }
 
 impl Default for Queue {
@@ -222,6 +226,7 @@ impl Queue {
         Self {
             settings,
             last_number: last,
+            last_lost: 0,
             jobs: Tree::new(),
             names: [Tree::new(), Tree::new()],
             waiting: Tree::new(),
@@ -248,6 +253,7 @@ impl Queue {
             reserves_names: false,
             cancels_schedules: false,
             identifies_jobs: false,
+            notes_lost_jobs: false,
         }
     }
 
@@ -256,6 +262,7 @@ impl Queue {
         self.reserves_names = level.schedules_jobs_fairly;
         self.cancels_schedules = level.supports_job_workflows;
         self.identifies_jobs = level.identifies_jobs;
+        self.notes_lost_jobs = level.checks_dependencies;
     }
 
     /// The number of unfinished jobs.
@@ -362,5 +369,5 @@ impl Queue {
 footprint!(
     Queue: jobs, names, waiting, groups, calls, claimed, tokens, by_deadline, compensating, dead_letters, finished_sagas, results,
     dependents, readers, requests, owned, paused, reserved; settings, last_number, ready_to, checked_until_ms, dependent_jobs, retained,
-    window, reserves_names, cancels_schedules, identifies_jobs
+    last_lost, window, reserves_names, cancels_schedules, identifies_jobs, notes_lost_jobs
 );

@@ -21,6 +21,8 @@ pub(crate) struct Database {
     pub(crate) table: Table,
     /// The expiry index: (expiry time, hash) of every key with a TTL.
     expiry_index: BTreeSet<(u64, u64)>,
+    /// The sum of its expiry times.
+    expiry_sum_ms: u128,
     /// The earliest expiry time, or [`NEVER_MS`]. It is cached because every entry checks it.
     first_expiry_ms: u64,
     /// The expiry index for member TTLs.
@@ -41,6 +43,7 @@ impl Database {
         Self {
             table: Table::new(),
             expiry_index: BTreeSet::new(),
+            expiry_sum_ms: 0,
             first_expiry_ms: NEVER_MS,
             member_expiries: MemberExpiries::default(),
             watch_versions: WatchVersions::default(),
@@ -83,6 +86,11 @@ impl Database {
     /// The number of keys with a TTL.
     pub(crate) fn expiry_count(&self) -> usize {
         self.expiry_index.len()
+    }
+
+    /// The mean expiry time of the keys with a TTL, or 0.
+    pub(crate) fn mean_expiry_ms(&self) -> u64 {
+        self.expiry_sum_ms.checked_div(self.expiry_index.len() as u128).unwrap_or(0) as u64
     }
 
     /// The number of keys that have expired by `time_ms` and are not reclaimed yet. The cost is linear in the result.
@@ -152,7 +160,9 @@ impl Database {
     pub(crate) fn suspend_expiry(&mut self, hash: u64, key: &[u8]) {
         if let Some(record) = self.table.get(hash, key) {
             self.changed_keys.expiry_changed(hash, record, record.expire_at_ms());
-            self.expiry_index.remove(&(record.expire_at_ms(), hash));
+            if self.expiry_index.remove(&(record.expire_at_ms(), hash)) {
+                self.expiry_sum_ms -= u128::from(record.expire_at_ms());
+            }
             self.first_expiry_ms = self.expiry_index.first().map_or(NEVER_MS, |&(expiry_ms, _)| expiry_ms);
         }
     }
@@ -180,7 +190,7 @@ impl Database {
     /// Takes all keys and the expiry index. The WATCH versions stay.
     pub(crate) fn take_contents(&mut self) -> (Table, BTreeSet<(u64, u64)>) {
         self.invalidate_swapped();
-        (self.first_expiry_ms, self.locks) = (NEVER_MS, 0);
+        (self.first_expiry_ms, self.expiry_sum_ms, self.locks) = (NEVER_MS, 0, 0);
         self.shard_counts.clear();
         self.changed_keys = ChangedKeys::default();
         self.member_expiries = MemberExpiries::default();
@@ -199,8 +209,8 @@ impl Database {
     }
 
     fn index(&mut self, expire_at_ms: u64, hash: u64) {
-        if expire_at_ms != 0 {
-            self.expiry_index.insert((expire_at_ms, hash));
+        if expire_at_ms != 0 && self.expiry_index.insert((expire_at_ms, hash)) {
+            self.expiry_sum_ms += u128::from(expire_at_ms);
             self.first_expiry_ms = self.first_expiry_ms.min(expire_at_ms);
         }
     }
@@ -210,7 +220,9 @@ impl Database {
         if expire_at_ms == 0 || self.same_hash(hash).any(|record| record.expire_at_ms() == expire_at_ms) {
             return;
         }
-        self.expiry_index.remove(&(expire_at_ms, hash));
+        if self.expiry_index.remove(&(expire_at_ms, hash)) {
+            self.expiry_sum_ms -= u128::from(expire_at_ms);
+        }
         if expire_at_ms == self.first_expiry_ms {
             self.first_expiry_ms = self.expiry_index.first().map_or(NEVER_MS, |&(expiry_ms, _)| expiry_ms);
         }

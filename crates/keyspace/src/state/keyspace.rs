@@ -516,6 +516,12 @@ impl Keyspace {
         DatabaseStats { keys: self.live_keys(db), expires: database.expiry_count() }
     }
 
+    /// The mean TTL at `now_ms` of the keys of a database that have one, or 0.
+    #[must_use]
+    pub fn mean_ttl_ms(&self, db: usize, now_ms: u64) -> u64 {
+        self.databases.get(db).map_or(0, |database| database.mean_expiry_ms().saturating_sub(now_ms))
+    }
+
     /// The earliest log time, in milliseconds, at which a key or member expires or a timer fires. A key exists until an entry with that
     /// time or a later one is applied. A result up to [`Keyspace::time_ms`] means that keys await reclaiming. `None` if nothing is due, if
     /// a lock suspends expiry, or if active expiry is off (DEBUG SET-ACTIVE-EXPIRE 0).
@@ -766,6 +772,17 @@ impl Keyspace {
         let libraries = &self.scripts.libraries;
         let functions = libraries.values().map(|library| library.functions.len()).sum();
         (self.scripts.sources_len(), libraries.len(), functions)
+    }
+
+    /// The bytes of the cached scripts, of the libraries of functions, and of the idle Lua interpreter.
+    #[must_use]
+    pub fn script_bytes(&self) -> (usize, usize, usize) {
+        let scripts = &self.scripts;
+        (
+            scripts.evaluated_bytes() + scripts.loaded_bytes(),
+            scripts.libraries.bytes(),
+            scripts.interpreter_bytes(),
+        )
     }
 
     /// The lines that scripts have logged since the last call. Only the gateway node of a script collects them.

@@ -158,6 +158,64 @@ pub(crate) fn a_result_lasts_while_a_dependent_may_run() {
 }
 
 #[test]
+pub(crate) fn a_lost_dependency_fails_its_dependents() {
+    const COPY: &str = r#"EVAL "return redis.call('RESTORE', 'q', 0, redis.call('DUMP', 'q'), 'REPLACE')" 0"#;
+    for (setting, end, state) in [
+        ("KEEP 5", "QACK q TOKEN", "waiting"),
+        ("KEEP 5", "QCOMPLETE q TOKEN 42", "waiting"),
+        ("KEEP 0", "QCOMPLETE q TOKEN 42", "dead"),
+        ("RETAIN 0", "QCOMPLETE q TOKEN 42", "dead"),
+        ("RETAIN 1", "QCOMPLETE q TOKEN 42", "dead"),
+        ("KEEP 0", "RELEASE q TOKEN FATAL", "dead"),
+        ("KEEP 5", "QJOB CANCEL q a", "dead"),
+    ] {
+        for level in [8, 9] {
+            let mut c = Cluster::at_level(level, 1);
+            c.run(&format!("QSET q {setting}"));
+            assert_eq!(c.run("QADD q x ID a WITHUID"), "quorate:job:1");
+            if end.contains("TOKEN") {
+                finish(&mut c, "a", end)
+            } else {
+                assert_eq!(c.run(end), "1")
+            }
+            c.pass(2000);
+            c.run("QSET q KEEP 5");
+            assert_eq!(c.run(COPY), "+OK");
+
+            c.run("QADD q x ID by-uid AFTER quorate:job:1");
+            c.run("QADD q x ID by-id AFTER a");
+            assert_eq!(c.run(COPY), "+OK");
+            c.settle();
+            let expected = if level == 9 { state } else { "waiting" };
+            let states = ["by-uid", "by-id"].map(|id| c.job("q", id, "state"));
+            assert_eq!(states, [expected, "waiting"], "{setting}, {end}, version {level}");
+            if expected == "dead" {
+                assert_eq!(
+                    c.job("q", "by-uid", "reason"),
+                    "a dependency is no longer in the queue: quorate:job:1"
+                );
+                assert_eq!([c.run("QJOB RETRY q *"), c.run("QJOB RETRY q by-uid")], ["0", "1"]);
+                assert_eq!(c.job("q", "by-uid", "state"), "waiting");
+            }
+        }
+    }
+}
+
+#[test]
+fn after_refuses_a_foreign_uid_and_keeps_its_order() {
+    for (level, inputs) in [(8, "quorate:job:1, quorate:job:2"), (9, "quorate:job:2, quorate:job:1")] {
+        let mut c = Cluster::at_level(level, 1);
+        for line in ["QADD q x ID a", "QADD q x ID b", "QADD q x ID c AFTER b AFTER a AFTER b"] {
+            c.run(line);
+        }
+        assert!(c.read("QINFO q ID c").contains(&format!("inputs, [{inputs}]")));
+        for line in ["QADD q x AFTER quorate:job:99", "QADD other x AFTER quorate:job:1"] {
+            assert_eq!(c.run(line).starts_with("-ERR AFTER names a UID"), level == 9, "{line}");
+        }
+    }
+}
+
+#[test]
 pub(crate) fn a_bulk_retry_skips_jobs_whose_dependency_cannot_complete() {
     for (dependency, remedy, retried) in [
         ("QSAGA q a STEP x", "PING", "0"),

@@ -2,6 +2,7 @@
 
 use std::io;
 use std::path::Path;
+use std::time::Duration;
 
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
@@ -39,9 +40,19 @@ fn fail_all(acks: Vec<Ack>, error: &io::Error) {
     }
 }
 
+/// How long this node's snapshots take.
+#[derive(Default)]
+pub(super) struct SnapshotTimes {
+    /// When the latest one began.
+    pub(super) began: Option<Instant>,
+    /// The duration of the last one that was completed.
+    pub(super) last: Option<Duration>,
+}
+
 /// A snapshot being written.
 pub(super) struct SnapshotInProgress {
     meta: SnapshotMeta,
+    began: Instant,
     /// The keyspace's write count at the snapshot.
     version: u64,
     /// The work that it saves, and the total size of the log at its start.
@@ -102,7 +113,7 @@ impl Replica {
     }
 
     async fn finish_snapshot(self, building: SnapshotInProgress) {
-        let SnapshotInProgress { meta, version, saves: (work, total), writer, acks, .. } = building;
+        let SnapshotInProgress { meta, began, version, saves: (work, total), writer, acks, .. } = building;
         let flushed = self.shared.changesets.flushed().await;
         let written = if flushed.is_ok() { Some(writer.finish_chunks().await) } else { None };
         let index = meta.last_log_id.as_ref().map_or(0, |id| id.index);
@@ -121,6 +132,7 @@ impl Replica {
             tracing::info!(index, bytes = file.bytes, "snapshot written");
             inner.saved_version = version;
             inner.stats.snapshots += 1;
+            inner.snapshot_times.last = Some(began.elapsed());
             inner.last_snapshot_ms = self.shared.consensus.clock().now_ms();
             // A snapshot that was installed meanwhile has reset the counts.
             if index >= inner.growth.covered {
@@ -438,8 +450,11 @@ impl Inner {
         self.digest_history.record_snapshot(&self.keyspace);
         self.keyspace.exclusive().snapshot_begin();
         let version = self.keyspace.version();
+        let began = Instant::now();
+        self.snapshot_times.began = Some(began);
         self.snapshot_in_progress = Some(SnapshotInProgress {
             meta,
+            began,
             version,
             saves: (self.growth.unsaved, self.growth.total),
             writer,

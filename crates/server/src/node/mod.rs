@@ -179,6 +179,7 @@ async fn serve_node(
         listen: args.listen,
         executor,
         process: Process {
+            program: resources::program(),
             host_memory: resources::host_memory(),
             memory: allocator::bytes_in_use,
             search_memory: quorate_search::TransientMemory::new(allocator::thread_bytes),

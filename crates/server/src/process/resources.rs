@@ -26,6 +26,17 @@ pub(crate) fn host_memory() -> Option<u64> {
     limits.into_iter().chain([machine]).flatten().min()
 }
 
+/// What INFO says about this binary and its host.
+pub(crate) fn program() -> quorate_session::Program {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    quorate_session::Program {
+        path: std::env::current_exe().unwrap_or_default().display().to_string(),
+        commit: env!("QUORATE_VERSION").split(['(', ')']).nth(1),
+        os: format!("Linux {} {}", release.trim(), std::env::consts::ARCH),
+        is_supervised: std::env::var_os("NOTIFY_SOCKET").is_some(),
+    }
+}
+
 /// The default number of threads that serve connections. More than 8 would only wait for the thread that executes commands.
 pub(crate) fn default_cores() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| cores.get().min(8))

@@ -10,7 +10,9 @@ use futures_util::future::{join_all, try_join_all};
 use quorate_env::Instant;
 use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::command::{Command, KeyScan};
-use quorate_keyspace::{CallContext, CommandError, FinishedCommand, Keyspace, ReadOutcome, Reply, SlotMap};
+use quorate_keyspace::{
+    CallContext, CommandError, CursorFormat, FinishedCommand, Keyspace, ReadOutcome, Reply, SlotMap,
+};
 use quorate_replica::{Client as _, Failure};
 use quorate_resp::{Protocol, Value, ValueDecoder, ValueLimits, parse_integer};
 use quorate_txn::read::{read_barrier, until_released};
@@ -214,18 +216,25 @@ fn bytes(value: &Value) -> &[u8] {
 /// Writes the keys in the order in which a single shard would list them.
 fn write_keys<'a>(node: &Node, reply: &mut Reply<'_>, keys: impl Iterator<Item = &'a Value>) {
     let mut keys: Vec<_> = keys.collect();
-    node.replica.with_keyspace(|k| keys.sort_by_cached_key(|key| k.cursor_of(bytes(key))));
+    node.replica.with_keyspace(|k| keys.sort_by_cached_key(|key| k.scan_hash(bytes(key))));
     reply.array(keys.len());
     keys.into_iter().for_each(|key| reply.bulk(bytes(key)));
 }
 
 /// Merges SCAN replies. All shards order keys alike, so a cursor means the same in each. The next cursor is the lowest that any shard
 /// returned. Keys beyond it are dropped, and found again by the next call.
+///
+/// While the cluster version is raised, shards differ in the format of their cursors. The comparison therefore uses hashes. A short cursor
+/// that is read as a long one moves the scan back, so no key is missed.
 fn write_scan_page(node: &Node, reply: &mut Reply<'_>, answers: &[Value]) {
-    let next = |answer: &Value| items(answer).first().and_then(|cursor| parse_integer(bytes(cursor)));
-    let next = answers.iter().filter_map(next).filter(|cursor| *cursor > 0).min().unwrap_or(0) as u64;
-    let is_before =
-        |key: &&Value| next == 0 || node.replica.with_keyspace(|k| k.cursor_of(bytes(key))) < next;
+    let format = node.replica.with_keyspace(|k| CursorFormat::of(k.level()));
+    let cursor = |answer: &Value| u64::try_from(parse_integer(bytes(items(answer).first()?))?).ok();
+    let unfinished = answers.iter().filter_map(cursor).filter(|cursor| *cursor > 0);
+    let lowest = unfinished.filter_map(|cursor| format.first_hash(cursor)).min();
+    let next = lowest.map_or(0, |hash| format.cursor_at(hash));
+    let is_before = |key: &&Value| {
+        next == 0 || format.cursor_at(node.replica.with_keyspace(|k| k.scan_hash(bytes(key)))) < next
+    };
     reply.array(2);
     reply.bulk(next.to_string().as_bytes());
     write_keys(

@@ -1,8 +1,9 @@
-//! INFO and ROLE.
+//! INFO.
 
 use std::cell::Cell;
 use std::fmt::Write;
 use std::rc::Rc;
+use std::time::Duration;
 
 use quorate_env::MemoryUse;
 use quorate_keyspace::command::modules;
@@ -11,7 +12,7 @@ use quorate_replica::Replica;
 
 use super::memory::{Usage, percent};
 use super::own_keys::OwnKeys;
-use super::{CommandResult, Cx, info_stats};
+use super::{CommandResult, Cx, info_replication, info_stats};
 use crate::connection::Connection;
 use crate::connection::describe::text;
 use crate::pubsub::channels::SubscriptionKind;
@@ -34,7 +35,7 @@ const SECTIONS: [(&str, Shown, Section); 14] = [
     ("memory", ByDefault, memory),
     ("persistence", ByDefault, persistence),
     ("stats", ByDefault, stats),
-    ("replication", ByDefault, replication),
+    ("replication", ByDefault, info_replication::section),
     ("cpu", ByDefault, cpu),
     ("modules", ByDefault, |cx, out| out.push_str(&modules::info(cx.level()))),
     ("search", OnRequest, search),
@@ -74,35 +75,45 @@ macro_rules! lines {
         $(let _ = write!($out, concat!($name, ":{}\r\n"), $value);)+
     };
 }
+pub(super) use lines;
 
 fn server(cx: &Cx<'_>, out: &mut String) {
-    let uptime = cx.node.started.elapsed().as_secs();
+    let (uptime, program) = (cx.node.started.elapsed().as_secs(), &cx.node.process.program);
+    let (config, hz) = (&cx.node.config, cx.node.config.get("hz").unwrap_or_default());
     lines!(out,
         "redis_version": cx.redis_version(),
-        "redis_git_sha1": "00000000",
+        "redis_git_sha1": program.commit.unwrap_or("00000000"),
         "redis_git_dirty": 0,
-        "redis_build_id": "0",
+        "redis_build_id": program.commit.unwrap_or("0"),
         "redis_mode": cx.mode(),
-        "os": std::env::consts::OS,
+        "os": program.os,
         "arch_bits": usize::BITS,
         "monotonic_clock": "boottime",
         "multiplexing_api": "epoll",
         "atomicvar_api": "rust",
         "gcc_version": "0.0.0",
         "process_id": std::process::id(),
-        "process_supervised": "no",
+        "process_supervised": if program.is_supervised { "systemd" } else { "no" },
         "run_id": cx.node.run_id,
         "tcp_port": cx.node.config.port(),
         "server_time_usec": cx.node.now_ms() * 1000,
         "uptime_in_seconds": uptime,
         "uptime_in_days": uptime / 86_400,
-        "hz": 10,
-        "configured_hz": 10,
+        "hz": hz,
+        "configured_hz": hz,
         "lru_clock": (cx.node.now_ms() / 1000) & 0xff_ffff,
-        "executable": "quorate",
+        "executable": program.path,
         "config_file": cx.node.process.config_file.as_ref().map_or("", |file| &file.path),
-        "io_threads_active": 0,
+        "io_threads_active": u8::from(cx.node.totals().io_thread_reads > 0),
         "listener0": format!("name=tcp,bind={},port={}", cx.node.config.bind(), cx.node.config.port()),
+    );
+    if !config.unixsocket().is_empty() {
+        lines!(out, "listener1": format!("name=unix,bind={}", config.unixsocket()));
+    }
+    if config.tls_port() != 0 {
+        lines!(out, "listener2": format!("name=tls,bind={},port={}", config.bind(), config.tls_port()));
+    }
+    lines!(out,
         "quorate_version": env!("CARGO_PKG_VERSION"),
         "quorate_level": cx.node.cluster.consensus().level(),
         "quorate_node_id": cx.node.cluster.node_id(),
@@ -149,6 +160,8 @@ fn clients(cx: &Cx<'_>, out: &mut String) {
         "client_recent_max_output_buffer": clients.iter().map(|c| c.output.bytes()).max().unwrap_or(0),
         "blocked_clients": clients.iter().filter(|c| c.blocking.is_blocked()).count(),
         "tracking_clients": cx.node.tracking.counts().clients,
+        "pubsub_clients": clients.iter().filter(|c| !c.subscriptions.borrow().is_empty()).count(),
+        "watching_clients": clients.iter().filter(|c| c.watched.get() > 0).count(),
         "clients_in_timeout_table": in_timeout_table,
         "total_blocking_keys": keys,
         "total_blocking_keys_on_nokey": keys_on_nokey,
@@ -161,6 +174,10 @@ fn memory(cx: &Cx<'_>, out: &mut String) {
     let queues = cx.node.replica.memory();
     let pending = cx.node.shards.sum(|shard| shard.with_keyspace(Keyspace::garbage_len) as u64);
     let (scripts, libraries, functions) = cx.node.replica.with_keyspace(|k| k.script_counts());
+    let (script_bytes, function_bytes, lua_bytes) = cx.node.replica.with_keyspace(Keyspace::script_bytes);
+    let (host_bytes, replica_bytes) =
+        (cx.node.process.host_memory.unwrap_or(0), cx.node.redis_replicas.buffered_bytes());
+    let unused_bytes = usage.resident.cast_signed() - used.cast_signed();
     lines!(out,
         "used_memory": used,
         "used_memory_human": human(used),
@@ -176,37 +193,37 @@ fn memory(cx: &Cx<'_>, out: &mut String) {
         "allocator_allocated": used,
         "allocator_active": usage.resident,
         "allocator_resident": usage.resident,
-        "total_system_memory": 0,
-        "total_system_memory_human": human(0),
-        "used_memory_lua": 0,
-        "used_memory_vm_eval": 0,
-        "used_memory_lua_human": human(0),
-        "used_memory_scripts_eval": 0,
+        "total_system_memory": host_bytes,
+        "total_system_memory_human": human(host_bytes),
+        "used_memory_lua": lua_bytes,
+        "used_memory_vm_eval": lua_bytes,
+        "used_memory_lua_human": human(lua_bytes as u64),
+        "used_memory_scripts_eval": script_bytes,
         "number_of_cached_scripts": scripts,
         "number_of_functions": functions,
         "number_of_libraries": libraries,
         "used_memory_vm_functions": 0,
-        "used_memory_vm_total": 0,
-        "used_memory_vm_total_human": human(0),
-        "used_memory_functions": 0,
-        "used_memory_scripts": 0,
-        "used_memory_scripts_human": human(0),
+        "used_memory_vm_total": lua_bytes,
+        "used_memory_vm_total_human": human(lua_bytes as u64),
+        "used_memory_functions": function_bytes,
+        "used_memory_scripts": script_bytes + function_bytes,
+        "used_memory_scripts_human": human((script_bytes + function_bytes) as u64),
         "maxmemory": limit,
         "maxmemory_human": human(limit),
         "maxmemory_policy": cx.node.config.get("maxmemory-policy").unwrap_or_default(),
         "request_memory_limit": cx.node.replica.with_keyspace(Keyspace::request_memory_limit).unwrap_or(0),
-        "allocator_frag_ratio": "1.00",
-        "allocator_frag_bytes": 0,
+        "allocator_frag_ratio": format!("{:.2}", usage.fragmentation()),
+        "allocator_frag_bytes": unused_bytes,
         "allocator_rss_ratio": "1.00",
         "allocator_rss_bytes": 0,
         "rss_overhead_ratio": "1.00",
         "rss_overhead_bytes": 0,
         "mem_fragmentation_ratio": format!("{:.2}", usage.fragmentation()),
-        "mem_fragmentation_bytes": usage.resident.cast_signed() - used.cast_signed(),
+        "mem_fragmentation_bytes": unused_bytes,
         "mem_not_counted_for_evict": cx.node.uncounted_memory() + cx.node.retained_bytes(),
         "mem_replication_backlog": 0,
-        "mem_total_replication_buffers": 0,
-        "mem_clients_slaves": 0,
+        "mem_total_replication_buffers": replica_bytes,
+        "mem_clients_slaves": replica_bytes,
         "mem_clients_normal": usage.clients,
         "mem_cluster_links": queues.used_by(MemoryUse::Bus),
         "mem_aof_buffer": cx.node.replica.consensus().log().stats().bytes_pending,
@@ -249,6 +266,12 @@ fn persistence(cx: &Cx<'_>, out: &mut String) {
     let stats = shards.stats();
     let kept_for = shards.all().iter().filter_map(Replica::log_kept).max_by_key(|(_, bytes)| *bytes);
     let last_saves = shards.all().iter().map(Replica::last_snapshot_ms);
+    let seconds = |of: fn(&Replica) -> Option<Duration>| {
+        shards.all().iter().filter_map(of).max().map_or(-1, |longest| longest.as_secs().cast_signed())
+    };
+    let last_seconds = seconds(Replica::last_snapshot_duration);
+    let has_failed = shards.all().iter().any(|shard| shard.snapshot_failure().is_some());
+    let snapshot_status = if has_failed { "err" } else { "ok" };
     lines!(out,
         "loading": u8::from(!cx.node.is_ready()),
         "async_loading": 0,
@@ -261,19 +284,19 @@ fn persistence(cx: &Cx<'_>, out: &mut String) {
         "rdb_changes_since_last_save": shards.sum(Replica::changes_since_snapshot),
         "rdb_bgsave_in_progress": u8::from(shards.sum(Replica::snapshots_in_progress) > 0),
         "rdb_last_save_time": last_saves.min().unwrap_or_default() / 1000,
-        "rdb_last_bgsave_status": if shards.all().iter().any(|shard| shard.snapshot_failure().is_some()) { "err" } else { "ok" },
-        "rdb_last_bgsave_time_sec": -1,
-        "rdb_current_bgsave_time_sec": -1,
+        "rdb_last_bgsave_status": snapshot_status,
+        "rdb_last_bgsave_time_sec": last_seconds,
+        "rdb_current_bgsave_time_sec": seconds(Replica::current_snapshot_duration),
         "rdb_saves": stats.snapshots,
         "rdb_last_cow_size": 0,
         "rdb_last_load_keys_expired": 0,
-        "rdb_last_load_keys_loaded": 0,
+        "rdb_last_load_keys_loaded": cx.node.counters.keys_loaded.get(),
         "aof_enabled": 1,
         "aof_rewrite_in_progress": 0,
         "aof_rewrite_scheduled": 0,
-        "aof_last_rewrite_time_sec": -1,
+        "aof_last_rewrite_time_sec": last_seconds,
         "aof_current_rewrite_time_sec": -1,
-        "aof_last_bgrewrite_status": "ok",
+        "aof_last_bgrewrite_status": snapshot_status,
         "aof_rewrites": stats.snapshots,
         "aof_rewrites_consecutive_failures": 0,
         "aof_last_write_status": if cx.node.replica.consensus().log().failed().is_some() { "err" } else { "ok" },
@@ -281,7 +304,7 @@ fn persistence(cx: &Cx<'_>, out: &mut String) {
         "module_fork_in_progress": 0,
         "module_fork_last_cow_size": 0,
         "aof_current_size": log.bytes_on_disk,
-        "aof_base_size": 0,
+        "aof_base_size": shards.sum(Replica::snapshot_bytes),
         "aof_pending_rewrite": 0,
         "aof_buffer_length": log.bytes_pending,
         "aof_pending_bio_fsync": 0,
@@ -319,15 +342,15 @@ fn stats(cx: &Cx<'_>, out: &mut String) {
         "total_net_input_bytes": c.bytes_in,
         "total_net_output_bytes": c.bytes_out,
         "total_net_repl_input_bytes": 0,
-        "total_net_repl_output_bytes": 0,
+        "total_net_repl_output_bytes": c.replication.bytes_out,
         "instantaneous_input_kbps": kbps(&cx.node.counters.bytes_in_per_second),
         "instantaneous_output_kbps": kbps(&cx.node.counters.bytes_out_per_second),
         "instantaneous_input_repl_kbps": "0.00",
         "instantaneous_output_repl_kbps": "0.00",
         "rejected_connections": c.rejected,
-        "sync_full": 0,
+        "sync_full": c.replication.full_syncs,
         "sync_partial_ok": 0,
-        "sync_partial_err": 0,
+        "sync_partial_err": c.replication.refused_partial_syncs,
         "expired_subkeys": c.usage.expired_members,
         "expired_keys": c.usage.expired,
         "expired_stale_perc": "0.00",
@@ -396,102 +419,6 @@ fn kbps(bytes_per_second: &Cell<u64>) -> String {
     format!("{:.2}", bytes_per_second.get() as f64 / 1024.0)
 }
 
-fn replication(cx: &Cx<'_>, out: &mut String) {
-    let (view, group) = (cx.view(), cx.replication_view());
-    let me = cx.node.cluster.node_id();
-    let liveness = cx.liveness();
-    let others: Vec<_> = liveness
-        .members
-        .values()
-        .filter(|seen| seen.id != me && group.members.contains_key(&seen.id))
-        .collect();
-    let split = |addr: &str| {
-        let (host, port) = addr.rsplit_once(':').unwrap_or((addr, "0"));
-        (host.to_owned(), port.to_owned())
-    };
-    if cx.node.is_called_master(cx.connection) {
-        let connected = others.iter().filter(|seen| seen.is_up()).count();
-        lines!(out, "role": "master", "connected_slaves": connected);
-        for (n, seen) in others.iter().enumerate() {
-            let (host, port) = split(&seen.member.addr);
-            // As in Redis, the lag is the time since the replica last responded.
-            let (state, lag) = match seen.response_age {
-                Some(ago) if seen.is_up() => ("online", ago.as_secs().to_string()),
-                Some(ago) => ("unknown", ago.as_secs().to_string()),
-                None => ("unknown", "-1".to_owned()),
-            };
-            let offset = seen.matched.unwrap_or(0);
-            let _ = write!(out, "slave{n}:ip={host},port={port},state={state},offset={offset},lag={lag}\r\n");
-        }
-    } else {
-        let leader = group.leader.and_then(|id| liveness.members.get(&id));
-        let (host, port) = leader.map_or_else(|| ("?".to_owned(), "0".to_owned()), |s| split(&s.member.addr));
-        let heard = leader.and_then(|seen| seen.response_age);
-        lines!(out,
-            "role": "slave",
-            "master_host": host,
-            "master_port": port,
-            "master_link_status": if leader.is_some_and(|seen| !seen.is_down) { "up" } else { "down" },
-            "master_last_io_seconds_ago": heard.map_or(-1, |ago| ago.as_secs().cast_signed()),
-            "master_sync_in_progress": 0,
-            "slave_read_repl_offset": view.last,
-            "slave_repl_offset": view.last,
-            "slave_priority": 100,
-            "slave_read_only": 0,
-            "replica_announced": 1,
-            "connected_slaves": 0,
-        );
-    }
-    lines!(out,
-        "master_failover_state": "no-failover",
-        "master_replid": cx.node.run_id,
-        "master_replid2": "0000000000000000000000000000000000000000",
-        "master_repl_offset": view.last,
-        "second_repl_offset": -1,
-        "repl_backlog_active": 1,
-        "repl_backlog_size": cx.node.config.log_keep_size(),
-        "repl_backlog_first_byte_offset": 0,
-        "repl_backlog_histlen": view.last,
-        "quorate_term": view.term,
-        "quorate_leader": view.leader.map_or_else(|| "none".to_owned(), |l| l.to_string()),
-        "quorate_voters": view.voters.len(),
-        "quorate_ready": u8::from(cx.node.cluster.not_ready_for_clients().is_none()),
-        "quorate_failures_to_spare": cx.node.cluster.failures_to_spare(&liveness).map_or(-1, usize::cast_signed),
-        "quorate_committed": view.committed,
-        "quorate_applied": cx.node.replica.with_keyspace(quorate_keyspace::Keyspace::index),
-        "quorate_shards": cx.node.shards.visible_slot_map().count(),
-        "quorate_logs": cx.node.shards.all().len(),
-        "quorate_slots_to_move": cx.node.slots_to_move(),
-    );
-    cx.node.redis_replicas.info(out);
-    for shard in if cx.node.shards.is_multi_shard() || cx.node.shards.table().is_some() {
-        cx.node.shard_statuses()
-    } else {
-        Vec::new()
-    } {
-        let quorate_cluster::shards::local::ShardInfo {
-            number,
-            leader,
-            keys,
-            bytes,
-            ops_per_second,
-            log,
-            advertised,
-            ..
-        } = shard;
-        let (leader, slots) = (leader.unwrap_or(0), shard.slots.into_iter().flatten().count());
-        let _ = write!(
-            out,
-            "quorate_shard{number}:leader={leader},slots={slots},keys={keys},bytes={bytes},ops_per_second={ops_per_second},log={log},advertised={}\r\n",
-            advertised.unwrap_or(0)
-        );
-    }
-    for (n, warning) in cx.node.cluster.warnings().iter().enumerate() {
-        let _ = write!(out, "quorate_warning{n}:{warning}\r\n");
-    }
-    super::region::info(cx.node, out);
-}
-
 fn cpu(cx: &Cx<'_>, out: &mut String) {
     let (user, system) = cx.node.process.cpu_seconds();
     lines!(out,
@@ -516,45 +443,23 @@ fn keyspace(cx: &Cx<'_>, out: &mut String) {
         let (keys, expires) = stats.fold((0, 0), |sum, of| (sum.0 + of.keys, sum.1 + of.expires));
         if keys > 0 {
             let subexpiry: usize = shards.iter().map(|shard| shard.keys_with_expiring_members(db)).sum();
-            let _ = write!(out, "db{db}:keys={keys},expires={expires},avg_ttl=0,subexpiry={subexpiry}\r\n");
+            let _ = write!(
+                out,
+                "db{db}:keys={keys},expires={expires},avg_ttl={},subexpiry={subexpiry}\r\n",
+                mean_ttl_ms(cx, db)
+            );
         }
     }
 }
 
-pub(super) fn role(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
-    let view = cx.replication_view();
-    let host_port = |addr: &str| {
-        let (host, port) = addr.rsplit_once(':').unwrap_or((addr, "0"));
-        (host.to_owned(), port.to_owned())
-    };
-    if cx.node.is_called_master(cx.connection) {
-        let (me, liveness) = (cx.node.cluster.node_id(), cx.liveness());
-        let others: Vec<_> = liveness
-            .members
-            .values()
-            .filter(|seen| seen.id != me && !seen.is_down && view.members.contains_key(&seen.id))
-            .collect();
-        reply.array(3);
-        reply.bulk(b"master");
-        reply.int(view.last as i64);
-        reply.array(others.len());
-        for seen in others {
-            let (host, port) = host_port(&seen.member.addr);
-            reply.array(3);
-            reply.bulk(host.as_bytes());
-            reply.bulk(port.as_bytes());
-            reply.bulk(seen.matched.unwrap_or(0).to_string().as_bytes());
-        }
-        return Ok(());
+/// The mean TTL of the keys that have one, in the logs that this node hosts.
+fn mean_ttl_ms(cx: &Cx<'_>, db: usize) -> u128 {
+    let (mut sum_ms, mut count) = (0, 0);
+    for log in cx.node.shards.all().iter() {
+        let (mean_ms, keys) =
+            log.with_keyspace(|k| (k.mean_ttl_ms(db, cx.node.now_ms()), k.stats(db).expires));
+        sum_ms += u128::from(mean_ms) * keys as u128;
+        count += keys as u128;
     }
-    let leader = view.leader.and_then(|id| view.members.get(&id));
-    let (host, port) = leader.map_or_else(|| (String::new(), "0".to_owned()), |m| host_port(&m.addr));
-    reply.array(5);
-    reply.bulk(b"slave");
-    reply.bulk(host.as_bytes());
-    reply.int(port.parse().unwrap_or(0));
-    let is_heard = view.leader.is_some_and(|id| !cx.liveness().is_down(id));
-    reply.bulk(if is_heard { b"connected" } else { b"connect" });
-    reply.int(view.last as i64);
-    Ok(())
+    sum_ms.checked_div(count).unwrap_or(0)
 }

@@ -59,17 +59,18 @@ pub(super) fn stats(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
         (0..k.databases()).map(|db| (db, keys(db))).filter(|(_, keys)| *keys > 0).collect()
     });
     let keys: u64 = databases.iter().map(|(_, keys)| *keys as u64).sum();
+    let (script_bytes, function_bytes, _) = cx.node.replica.with_keyspace(Keyspace::script_bytes);
     let integers: [(&str, u64); 10] = [
         ("peak.allocated", usage.peak),
         ("total.allocated", usage.used),
         ("startup.allocated", usage.startup),
         ("replication.backlog", 0),
-        ("clients.slaves", 0),
+        ("clients.slaves", cx.node.redis_replicas.buffered_bytes()),
         ("clients.normal", usage.clients),
         ("cluster.links", cx.node.replica.memory().used_by(MemoryUse::Bus) as u64),
         ("aof.buffer", cx.node.replica.consensus().log().stats().bytes_pending),
-        ("lua.caches", 0),
-        ("functions.caches", 0),
+        ("lua.caches", script_bytes as u64),
+        ("functions.caches", function_bytes as u64),
     ];
     let put = |reply: &mut Reply<'_>, name: &str, n: u64| {
         reply.bulk(name.as_bytes());

@@ -11,6 +11,7 @@
 //! | `client_filter` | the filters of CLIENT LIST and CLIENT KILL |
 //! | `own_keys`, `repeated_functions` | commands that cluster clients send to every primary |
 //! | `slowlog` | SLOWLOG and COMMANDLOG |
+//! | `info_replication` | ROLE, and the replication section of INFO |
 //! | `info_stats`, `latency_report` | the statistics sections of INFO; LATENCY DOCTOR and GRAPH |
 //! | `maintenance`, `tracking` | CLIENT MAINT_NOTIFICATIONS; CLIENT TRACKING and CACHING |
 //! | `proxy` | QUORATE VIA and POSITION |
@@ -31,6 +32,7 @@ mod drain;
 mod failover;
 mod hotkeys;
 mod info;
+mod info_replication;
 mod info_stats;
 mod latency;
 mod latency_report;
@@ -76,6 +78,7 @@ use multi::Report;
 pub(crate) use acl::without_passwords;
 pub(crate) use auth::{log_in_by_certificate, reset, revalidate_logins};
 pub(crate) use config::set_within_transaction;
+pub(crate) use info_replication::ListedReplica;
 pub(crate) use save::write_snapshot;
 pub(crate) use sentinel::announcer;
 
@@ -115,6 +118,12 @@ impl Cx<'_> {
         self.node.is_cluster_mode(self.connection)
     }
 
+    /// Whether a command is one that a standalone Redis refuses, and this client sees such a server.
+    fn hides_cluster(&self, command: &Command) -> bool {
+        self.node.looks_standalone(self.connection)
+            && (command.name.starts_with("cluster|") || command.name == "asking")
+    }
+
     /// The mode that INFO and HELLO report.
     fn mode(&self) -> &'static str {
         if self.is_cluster_mode() { "cluster" } else { "standalone" }
@@ -141,6 +150,9 @@ impl Cx<'_> {
 
 type CommandResult = Result<(), CommandError>;
 
+/// Redis's reply, by which applications recognize a standalone server.
+const NO_CLUSTER: CommandError = CommandError::fixed("ERR This instance has cluster support disabled");
+
 /// Starts a session command. The connection must have no command in flight.
 pub(crate) fn action(command: &'static Command, state: &mut State, args: &[&[u8]]) -> Action {
     let (node, connection) = (state.node.clone(), state.connection.clone());
@@ -151,6 +163,7 @@ pub(crate) fn action(command: &'static Command, state: &mut State, args: &[&[u8]
         Task { command, node, connection, args: args.iter().map(|a| a.to_vec()).collect() }
     };
     match execution {
+        _ if cx.hides_cluster(command) => {}
         Execution::Async(when, work) if when(&cx, args) => return Action::Async(work(task())),
         Execution::Steps(when, work) if when(&cx, args) => return Action::SelfTimed(work(task())),
         Execution::OnExecutor(when) if when(&cx, args) => {
@@ -296,7 +309,11 @@ fn run_sync(
     // Only asynchronous commands lack a synchronous handler, and transactions do not allow them.
     const NOT_IN_MULTI: CommandError = CommandError::fixed("ERR Command not allowed inside a transaction");
     let now = table::record(command).and_then(|record| record.now);
-    let run = || now.map_or(Err(NOT_IN_MULTI), |now| now(cx, args, reply));
+    let run = || match now {
+        _ if cx.hides_cluster(command) => Err(NO_CLUSTER),
+        Some(now) => now(cx, args, reply),
+        None => Err(NOT_IN_MULTI),
+    };
     if let Err(error) = quorate_keyspace::contain(run).unwrap_or(Err(quorate_keyspace::INTERNAL_ERROR)) {
         reply.rollback(mark);
         reply.error(&error);

@@ -10,10 +10,16 @@ use super::drain::{drain, resume};
 use super::{CommandResult, Cx, count};
 use crate::connection::Connection;
 use crate::connection::describe::text;
+use crate::dispatch::LOADING;
 use crate::node::{Node, maintenance};
 use crate::stats::availability::Downtime;
 
-pub(super) fn status(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
+/// `QUORATE STATUS [NODES]`. NODES gives the reply of CLUSTER NODES, which `announce-mode standalone` refuses.
+pub(super) fn status(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> CommandResult {
+    if args.get(2).is_some_and(|word| word.eq_ignore_ascii_case(b"nodes")) {
+        return if cx.node.is_ready() { super::cluster::nodes(cx, reply) } else { Err(LOADING) };
+    }
+
     let view = cx.node.cluster.view();
     let (index, digest) = cx.node.replica.with_keyspace(|k| (k.index(), k.digest()));
     let number = |reply: &mut Reply<'_>, field: &str, n: u64| {

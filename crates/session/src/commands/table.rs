@@ -284,7 +284,7 @@ static RECORDS: &[Record] = &[
     deferred("quorate|history", |t| Box::pin(super::snapshot::history(t))),
     deferred("quorate|link", |t| Box::pin(super::link::execute(t))),
     deferred("quorate|region", |t| Box::pin(super::region::execute(t))),
-    now("quorate|status", |cx, _, reply| quorate::status(cx, reply)).in_multi(InMulti::BeforeApply),
+    now("quorate|status", quorate::status).in_multi(InMulti::BeforeApply),
     deferred("quorate|upgrade", |t| Box::pin(quorate::admin(t.node, t.connection, t.args)))
         .changing_cluster(),
     now("readonly", |cx, _, reply| {
@@ -295,11 +295,11 @@ static RECORDS: &[Record] = &[
         cx.node.set_readonly(cx.connection, false);
         ok(reply)
     }),
-    deferred("psync", |t| Box::pin(attach::sync(t.command, t.node, t.connection, true))),
-    deferred("sync", |t| Box::pin(attach::sync(t.command, t.node, t.connection, false))),
+    deferred("psync", |t| Box::pin(attach::sync(t.command, t.node, t.connection, t.args))),
+    deferred("sync", |t| Box::pin(attach::sync(t.command, t.node, t.connection, t.args))),
     now("replconf", |cx, args, reply| attach::replconf(cx.node, cx.connection, args, reply)),
     now("replicaof", |_, args, reply| failover::replicaof(args, reply)),
-    now("role", |cx, _, reply| info::role(cx, reply)),
+    now("role", |cx, _, reply| super::info_replication::role(cx, reply)),
     deferred("save", |t| Box::pin(save::save(t.node, t.connection))),
     now("sentinel", sentinel::sentinel).async_if(
         |cx, args| sentinel::is_async(cx.node, args),

@@ -137,6 +137,8 @@ pub struct Node {
 
 /// Process-level measurements and services. The server binary provides them, and a simulation uses the defaults.
 pub struct Process {
+    /// What INFO says about the binary and its host.
+    pub program: Program,
     /// The bytes currently allocated.
     pub memory: fn() -> u64,
     /// The bytes in use before the data was loaded, including the binary.
@@ -175,6 +177,19 @@ pub struct Process {
     pub index_growth: Rc<Cell<u64>>,
 }
 
+/// The binary and its host.
+#[derive(Default)]
+pub struct Program {
+    /// The path of the binary.
+    pub path: String,
+    /// The commit that it was built from, if that is known.
+    pub commit: Option<&'static str>,
+    /// The name, the release and the architecture of the kernel.
+    pub os: String,
+    /// Whether systemd expects notifications.
+    pub is_supervised: bool,
+}
+
 /// The configuration file that the node was started with.
 pub struct ConfigFile {
     /// The path of the file.
@@ -189,6 +204,7 @@ pub type Rewrite = Box<dyn Fn(Config, Arc<Acl>) -> BoxFuture<'static, Result<(),
 impl Default for Process {
     fn default() -> Self {
         Self {
+            program: Program::default(),
             memory: || 0,
             search_memory: Default::default(),
             index_growth: Rc::default(),
@@ -242,6 +258,8 @@ pub(crate) struct Counters {
     pub(crate) closed: Traffic,
     /// Commands refused because there was no memory to read them.
     pub(crate) overloaded: Cell<u64>,
+    /// The keys that the node had when it first caught up.
+    pub(crate) keys_loaded: Cell<u64>,
     /// The rates of commands and bytes, as of the last sample.
     pub(crate) ops_per_second: Cell<u64>,
     pub(crate) bytes_in_per_second: Cell<u64>,
@@ -548,6 +566,7 @@ impl Node {
 
     /// Excludes the expirations and evictions of log replay from the counters. They were counted in an earlier run.
     pub(crate) fn forget_replay(&self) {
+        self.counters.keys_loaded.set(self.shards.sum(|shard| shard.with_keyspace(|k| k.keys()) as u64));
         let usage = self.totals().usage;
         let mut since = self.stats_baseline.get();
         (since.usage.expired, since.usage.evicted) = (usage.expired, usage.evicted);
@@ -572,6 +591,7 @@ impl Node {
             usage: self.shards.usage() + self.gateway.txn_state.usage(),
             stats: self.shards.stats(),
             io_thread_reads: 0,
+            replication: self.redis_replicas.totals(),
             repairs: integrity.repairs(),
             scrubbed_bytes: integrity.scrubbed_bytes(),
             content_comparisons: comparisons.completed,
@@ -749,9 +769,8 @@ impl Node {
         if self.is_cluster_mode(by) {
             return self.topology(false).is_primary();
         }
-        by.peer.is_proxied.get()
-            || !self.lacks_quorum(0)
-                && (self.config.announce_role() == AnnounceRole::Master || self.cluster.view().is_leader)
+        let is_any_node = self.looks_standalone(by) || self.config.announce_role() == AnnounceRole::Master;
+        by.peer.is_proxied.get() || !self.lacks_quorum(0) && (is_any_node || self.cluster.view().is_leader)
     }
 
     /// Whether `name` is one of the cluster's Sentinel master names.

@@ -35,7 +35,12 @@ pub(crate) struct Topology {
 impl Node {
     /// Whether new connections get redirects.
     pub(crate) fn redirects_by_default(&self) -> bool {
-        self.config.redirect() || self.config.cluster_enabled()
+        (self.config.redirect() || self.config.cluster_enabled()) && !self.config.announces_standalone()
+    }
+
+    /// Whether a connection sees this node as one standalone primary. A client that gets redirects needs the slot map, so it does not.
+    pub(crate) fn looks_standalone(&self, connection: &Connection) -> bool {
+        self.config.announces_standalone() && !connection.modes.redirects.get()
     }
 
     /// Whether a connection sees this node as a node of Redis Cluster.

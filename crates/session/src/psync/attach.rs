@@ -42,6 +42,7 @@ pub(crate) fn replconf(
             b"ack" => {
                 if let (Some(redis_replica), Ok(offset)) = (redis_replica, number()) {
                     redis_replica.confirmed.set(offset.max(0).cast_unsigned());
+                    redis_replica.heard.set(Instant::now());
                     redis_replica.has_rdb.set(true);
                 }
                 return Ok(());
@@ -76,8 +77,13 @@ pub(crate) async fn sync(
     command: &'static Command,
     node: Rc<Node>,
     connection: Rc<Connection>,
-    is_psync: bool,
+    args: Vec<Vec<u8>>,
 ) {
+    let is_psync = args.len() > 1;
+    if args.get(1).is_some_and(|id| id != b"?") {
+        node.redis_replicas.count(|past| past.refused_partial_syncs += 1);
+    }
+
     let (at, client) = (node.clone(), connection.clone());
     // A separate task releases the shard locks even if the client disconnects.
     let begun =
@@ -121,10 +127,12 @@ fn begin(
         timed: RefCell::default(),
         offset: Cell::new(0),
         confirmed: Cell::new(0),
+        heard: Cell::new(Instant::now()),
         is_incomplete: Cell::new(false),
         needs_module: Cell::new(false),
     });
     redis_replicas.all.borrow_mut().push(redis_replica.clone());
+    redis_replicas.count(|past| past.full_syncs += 1);
     if !redis_replicas.is_streaming.replace(true) {
         spawn_local(stream_changes(node.clone()));
     }

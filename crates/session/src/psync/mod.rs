@@ -14,8 +14,10 @@ use quorate_env::{Charge, Instant, clock};
 use quorate_keyspace::command::Command;
 use quorate_keyspace::psync::{MemberTtls, Merge};
 
+use crate::commands::ListedReplica;
 use crate::connection::Connection;
 use crate::node::Node;
+use crate::stats::totals::ReplicationTotals;
 
 /// How often changes are sent.
 const STREAM_INTERVAL: Duration = Duration::from_millis(5);
@@ -45,6 +47,8 @@ struct RedisReplica {
     /// The bytes of changes produced for this replica. `confirmed` is the offset that it has acknowledged.
     offset: Cell<u64>,
     confirmed: Cell<u64>,
+    /// When it connected, or last acknowledged an offset.
+    heard: Cell<Instant>,
     /// Whether the warning about omitted data has been logged.
     is_incomplete: Cell<bool>,
     /// The same for the warning about modules.
@@ -117,11 +121,51 @@ pub(crate) struct RedisReplicas {
     /// Merges the changes of the shards. `Some` while changes are recorded.
     merge: RefCell<Option<Merge>>,
     is_streaming: Cell<bool>,
+    /// Its `bytes_out` covers only the replicas that have disconnected.
+    past: Cell<ReplicationTotals>,
 }
 
 impl RedisReplicas {
     fn of(&self, connection: &Connection) -> Option<Rc<RedisReplica>> {
         self.all.borrow().iter().find(|redis_replica| redis_replica.connection.id == connection.id).cloned()
+    }
+
+    /// The totals since the start of the node.
+    pub(crate) fn totals(&self) -> ReplicationTotals {
+        let sent: u64 =
+            self.all.borrow().iter().map(|replica| replica.connection.traffic.bytes_out.get()).sum();
+        ReplicationTotals { bytes_out: self.past.get().bytes_out + sent, ..self.past.get() }
+    }
+
+    fn count(&self, change: impl FnOnce(&mut ReplicationTotals)) {
+        let mut past = self.past.get();
+        change(&mut past);
+        self.past.set(past);
+    }
+
+    /// The bytes of changes that wait to be sent.
+    pub(crate) fn buffered_bytes(&self) -> u64 {
+        let buffered = |replica: &Rc<RedisReplica>| {
+            let waiting = replica.waiting.borrow().as_ref().map_or(0, |(bytes, _)| bytes.len());
+            (waiting + replica.connection.output.bytes()) as u64
+        };
+        self.all.borrow().iter().map(buffered).sum()
+    }
+
+    /// The replicas, as a standalone Redis lists them.
+    pub(crate) fn listed(&self) -> Vec<ListedReplica> {
+        let listed = |replica: &Rc<RedisReplica>| {
+            let (connection, is_online) = (&replica.connection, replica.waiting.borrow().is_none());
+            let (offset, lag) = (replica.confirmed.get(), replica.heard.get().elapsed());
+            ListedReplica::of_redis(
+                &connection.peer.addr,
+                connection.replconf.get().port,
+                is_online,
+                offset,
+                lag,
+            )
+        };
+        self.all.borrow().iter().map(listed).collect()
     }
 
     /// Appends their INFO fields.
@@ -184,6 +228,7 @@ fn send_changes(node: &Node) {
         redis_replica.catch_up();
     }
     for gone in all.extract_if(.., |redis_replica| redis_replica.connection.closing.get()) {
+        node.redis_replicas.count(|past| past.bytes_out += gone.connection.traffic.bytes_out.get());
         for number in attach::copies_of(&gone.connection) {
             node.shards.opened().iter().for_each(|shard| shard.mirroring(|m| m.end_full_sync(number)));
         }

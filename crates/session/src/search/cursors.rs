@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_cluster::NODE_ID_MAX;
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
-use quorate_keyspace::{CommandError, contain};
+use quorate_keyspace::{CommandError, contain, level};
 use quorate_replica::{CursorAction, CursorRequest, CursorResponse, NodeId};
 use quorate_resp::Protocol;
 use quorate_search::aggregate::Cursor;
@@ -25,7 +25,13 @@ use crate::node::Node;
 
 /// The limit for the MAXIDLE of a read.
 const IDLE_MS_MAX: u64 = 300_000;
-/// An ID consists of the 16-bit node ID, the start count and a counter. It is below 2^53, for libraries that store numbers as doubles.
+/// A short ID fits 31 bits, as in Redis. It consists of a node ID of up to 10 bits and a counter.
+const SHORT_BITS: u32 = 31;
+const SHORT_COUNTER_BITS: u32 = 21;
+/// Each start of a node moves that counter on by its range divided by the golden ratio, which keeps the IDs of nearby runs apart.
+const COUNTS_PER_START: u64 = 1_296_111;
+/// A long ID serves higher node IDs, and cluster versions below 9. It consists of the 16-bit node ID, the start count and a counter. It is
+/// below 2^53, for libraries that store numbers as doubles.
 const START_BITS: u32 = 13;
 const COUNTER_BITS: u32 = 24;
 /// A chunk fits into one frame of a control connection, which also carries heartbeats.
@@ -44,7 +50,7 @@ const TOO_LARGE: CommandError = CommandError::fixed(
 
 /// The node that has a cursor.
 pub(super) fn node_of(id: u64) -> NodeId {
-    id >> (START_BITS + COUNTER_BITS)
+    if id < 1 << SHORT_BITS { id >> SHORT_COUNTER_BITS } else { id >> (START_BITS + COUNTER_BITS) }
 }
 
 /// Identifies the user and the index of a cursor. It includes the prefixes, because the permissions are checked against those.
@@ -137,11 +143,20 @@ impl Cursors {
     fn new_id(&self, node: &Node) -> u64 {
         let identity = node.replica.consensus().identity();
         let run = ((identity.node_id() & NODE_ID_MAX) << START_BITS) | (identity.start() % (1 << START_BITS));
+        let is_short = level::behaviour(node.replica.consensus().level().clamp(level::OLDEST, level::NEWEST))
+            .has_short_cursors
+            && identity.node_id() < 1 << (SHORT_BITS - SHORT_COUNTER_BITS);
         loop {
             self.counter.update(|n| n + 1);
             // A node with a new data directory counts its starts anew.
             let counter = self.counter.get().wrapping_add(identity.incarnation()) % (1 << COUNTER_BITS);
-            let id = (run << COUNTER_BITS) | counter;
+            let id = if is_short {
+                let counter = counter.wrapping_add(identity.start().wrapping_mul(COUNTS_PER_START));
+                (identity.node_id() << SHORT_COUNTER_BITS) | (counter % (1 << SHORT_COUNTER_BITS))
+            } else {
+                (run << COUNTER_BITS) | counter
+            };
+            debug_assert_eq!(node_of(id), identity.node_id() & NODE_ID_MAX);
             if !self.entries.borrow().contains_key(&id) {
                 return id;
             }

@@ -34,10 +34,22 @@ pub struct NodeTotals {
     pub incomplete_comparisons: u64,
     /// The shards whose contents differ now.
     pub diverged_shards: usize,
+    /// The work for Redis replicas.
+    pub replication: ReplicationTotals,
     /// Lookups and expired keys.
     pub usage: Usage,
     /// The counters of the replicas.
     pub stats: Stats,
+}
+
+/// The work of a node for its Redis replicas.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ReplicationTotals {
+    pub(crate) full_syncs: u64,
+    /// Requests to continue a stream. All are refused, because there is no backlog.
+    pub(crate) refused_partial_syncs: u64,
+    /// The bytes that were sent to them.
+    pub(crate) bytes_out: u64,
 }
 
 impl Sub for NodeTotals {
@@ -57,6 +69,12 @@ impl Sub for NodeTotals {
             overloaded: self.overloaded - earlier.overloaded,
             io_thread_reads: self.io_thread_reads - earlier.io_thread_reads,
             repairs: self.repairs,
+            replication: ReplicationTotals {
+                full_syncs: self.replication.full_syncs - earlier.replication.full_syncs,
+                refused_partial_syncs: self.replication.refused_partial_syncs
+                    - earlier.replication.refused_partial_syncs,
+                bytes_out: self.replication.bytes_out - earlier.replication.bytes_out,
+            },
             scrubbed_bytes: self.scrubbed_bytes - earlier.scrubbed_bytes,
             content_comparisons: self.content_comparisons - earlier.content_comparisons,
             incomplete_comparisons: self.incomplete_comparisons - earlier.incomplete_comparisons,

@@ -5,6 +5,8 @@ use crate::config::kind::Kind;
 
 /// The words of `appendfsync`, in the order of [`Appendfsync`](crate::config::Appendfsync).
 const APPENDFSYNC: &[&str] = &["everysec", "always"];
+/// The words of `announce-mode`.
+const ANNOUNCE_MODE: &[&str] = &["auto", "standalone"];
 /// The words of `announce-role`, in the order of [`AnnounceRole`](crate::config::AnnounceRole).
 const ANNOUNCE_ROLE: &[&str] = &["actual", "master"];
 
@@ -88,6 +90,11 @@ pub(super) const DURABILITY: &[Parameter] = &[
     node("quorum-loss-disconnect", Kind::Bool, "yes").doc(
         "Makes a node [without a quorum](../guides/clients.md#a-node-without-a-quorum) disconnect or redirect the clients that it \
          cannot serve, so that they look for another node.",
+    ),
+    cluster("announce-mode", Kind::Enum(ANNOUNCE_MODE), "auto").doc(
+        "Determines what kind of server the nodes claim to be. With `standalone`, every node answers as one standalone primary: \
+         CLUSTER fails, and INFO, ROLE and HELLO report a master and no other node. It overrides `announce-role`, \
+         `cluster-enabled` and `redirect`, but not `QUORATE REDIRECT ON`. With `auto`, those settings decide, and CLUSTER works.",
     ),
     cluster("announce-role", Kind::Enum(ANNOUNCE_ROLE), "actual").doc(
         "Determines the role that nodes report in INFO, ROLE and HELLO. With `actual`, the leader reports `master` and all other \

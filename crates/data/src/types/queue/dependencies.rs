@@ -18,6 +18,9 @@ pub const DEPENDENCIES_MAX: usize = 1000;
 
 /// The deadline of a job whose dependency has failed.
 const PAST_MS: u64 = 1;
+/// The reasons of such a job. The ID of the dependency follows.
+const HAS_FAILED: &[u8] = b"a dependency did not complete: ";
+const IS_GONE: &[u8] = b"a dependency is no longer in the queue: ";
 /// The bytes of an ID that a failure reason includes.
 pub(super) const SHOWN_BYTES_MAX: usize = 200;
 
@@ -29,6 +32,19 @@ impl Queue {
             |job: &Job| !job.is_finished() || job.is_done() || retried.binary_search(&job.number).is_ok();
         job.after.iter().all(|number| self.job(*number).is_some_and(completes))
             || is_injected(Bug::RetryIgnoresDependency)
+    }
+
+    /// Whether a job that has left the queue may have been lost: cancelled, dropped as a dead-letter job, or dropped with its result.
+    /// Otherwise it has completed without a result. The queue remembers only the last lost job, so it suspects all earlier ones.
+    #[must_use]
+    pub fn may_have_lost(&self, number: u64) -> bool {
+        number <= self.last_lost && !is_injected(Bug::LostDependencyIsIgnored)
+    }
+
+    /// Whether a job of this queue has, or had, this number.
+    #[must_use]
+    pub fn has_assigned(&self, number: u64) -> bool {
+        (1..=self.last_number).contains(&number)
     }
 
     /// The number of jobs that wait for this one.
@@ -118,16 +134,16 @@ impl Queue {
         if dependents.is_empty() || is_injected(Bug::DependentWaitsForFailedJob) {
             return;
         }
-        self.fail_soon(&self.job(number).map(Job::id).unwrap_or_default(), dependents);
+        self.fail_soon(HAS_FAILED, &self.job(number).map(Job::id).unwrap_or_default(), dependents);
     }
 
     /// Like [`Self::fail_dependents`], for a job that has left the queue.
     pub(super) fn fail_dependents_of_removed(&mut self, job: &Job) {
-        self.fail_soon(&job.id(), self.dependents_of(job.number));
+        self.fail_soon(HAS_FAILED, &job.id(), self.dependents_of(job.number));
     }
 
-    fn fail_soon(&mut self, id: &[u8], dependents: Vec<u64>) {
-        let reason = [&b"a dependency did not complete: "[..], &id[..id.len().min(SHOWN_BYTES_MAX)]].concat();
+    fn fail_soon(&mut self, cause: &[u8], id: &[u8], dependents: Vec<u64>) {
+        let reason = [cause, &id[..id.len().min(SHOWN_BYTES_MAX)]].concat();
         for dependent in dependents {
             if self.job(dependent).is_some_and(|job| job.expires_at_ms == 0) {
                 self.update_job(dependent, |job| {
@@ -137,11 +153,15 @@ impl Queue {
         }
     }
 
-    /// Makes a new job fail if one of its dependencies has failed already.
+    /// Makes a new job fail if one of its dependencies has failed already, or has left the queue.
     pub(super) fn check_dependencies(&mut self, number: u64) {
-        let is_finished = |dependency: &u64| self.job(*dependency).is_some_and(Job::is_finished);
-        if let Some(failed) = self.job(number).and_then(|job| job.after.iter().copied().find(is_finished)) {
-            self.fail_because_of(failed, vec![number]);
+        let is_over = |dependency: &u64| self.job(*dependency).is_none_or(Job::is_finished);
+        match self.job(number).and_then(|job| job.after.iter().copied().find(is_over)) {
+            Some(lost) if self.job(lost).is_none() => {
+                self.fail_soon(IS_GONE, Job::uid(lost).as_bytes(), vec![number])
+            }
+            Some(failed) => self.fail_because_of(failed, vec![number]),
+            None => {}
         }
     }
 

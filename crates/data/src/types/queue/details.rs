@@ -1,5 +1,7 @@
 //! The fields that few jobs have, and their encoding. They exist from cluster version 8 on.
 
+use std::collections::BTreeSet;
+
 use quorate_memory::footprint;
 
 use super::Job;
@@ -23,7 +25,8 @@ pub struct Details {
     pub backoff_ms: Option<u64>,
     /// The stack trace of the last failure.
     pub trace: Vec<u8>,
-    /// The sorted numbers of all its dependencies, including the completed ones.
+    /// The distinct numbers of all its dependencies, including the completed ones: in the order of `AFTER`, or sorted below cluster
+    /// version 9.
     pub inputs: Vec<u64>,
     /// For a recurring job: the number of the dead-letter job of its last failed run, or 0.
     pub failed_run: u64,
@@ -99,7 +102,8 @@ impl Details {
             is_superseded: flags & 2 != 0,
             has_follow_up: flags & 4 != 0,
         };
-        let is_valid = flags < 8 && details != NONE && details.inputs.is_sorted_by(|a, b| a < b);
+        let are_distinct = BTreeSet::from_iter(&details.inputs).len() == details.inputs.len();
+        let is_valid = flags < 8 && details != NONE && are_distinct;
         if is_valid { Ok(details) } else { Err(DecodeError) }
     }
 }

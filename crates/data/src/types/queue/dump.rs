@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! body         last job number, settings, owner count, owner × count, reservation count, reservation × count, job × any
-//! settings     seven numbers. The last one has flags: 1 if the queue is paused, and 2 if RETAIN, RATE and GROUPRATE follow
+//! settings     seven numbers. The last one has flags: 1 if the queue is paused, 2 if RETAIN, RATE and GROUPRATE follow, and 4 if
+//!              the number of the last lost job follows them
 //! owner        0 for a deleted user, or 1 and the name
 //! reservation  the reserved name, and the time at which it is free
 //! job          length, and the job as a snapshot encodes it
@@ -67,6 +68,7 @@ pub type Owner<'a> = Option<&'a [u8]>;
 pub struct PortableQueue<'a> {
     settings: Settings,
     last: u64,
+    last_lost: u64,
     owners: Vec<Owner<'a>>,
     /// Names, and until when they are reserved.
     reserved: Vec<(&'a [u8], u64)>,
@@ -101,11 +103,16 @@ impl Queue {
         }
         let Settings { tries, backoff_ms, limit, group_limit, max_len: max, keep, is_paused, .. } =
             self.settings;
-        let flags = u64::from(is_paused) | (u64::from(self.settings.has_extension()) << 1);
+        let flags = u64::from(is_paused)
+            | (u64::from(self.settings.has_extension()) << 1)
+            | (u64::from(self.last_lost > 0) << 2);
         let head = [self.last_number, tries, backoff_ms, limit, group_limit, max, keep, flags];
         head.into_iter().for_each(|number| put_varint(out, number));
         if self.settings.has_extension() {
             self.settings.put_extension(out);
+        }
+        if self.last_lost > 0 {
+            put_varint(out, self.last_lost);
         }
         put_varint(out, owners.len() as u64);
         for owner in owners {
@@ -137,7 +144,7 @@ impl<'a> PortableQueue<'a> {
             keep: take_in(body, 0, JOBS_MAX)?,
             ..Settings::default()
         };
-        let flags = take_in(body, 0, 3)?;
+        let flags = take_in(body, 0, if level.checks_dependencies { 7 } else { 3 })?;
         settings.is_paused = flags & 1 != 0;
         if flags & 2 != 0 {
             settings.take_extension(body)?;
@@ -145,7 +152,9 @@ impl<'a> PortableQueue<'a> {
         if settings.retain_ms > YEAR_MS {
             return Err(PayloadError::Format);
         }
-        let mut queue = Self { settings, last, owners: Vec::new(), reserved: Vec::new(), jobs: Vec::new() };
+        let last_lost = if flags & 4 != 0 { take_in(body, 1, last)? } else { 0 };
+        let mut queue =
+            Self { settings, last, last_lost, owners: Vec::new(), reserved: Vec::new(), jobs: Vec::new() };
         for _ in 0..take_in(body, 0, OWNERS_MAX)? {
             queue.owners.push(if take_in(body, 0, 1)? == 1 { Some(take_bytes(body)?) } else { None });
         }
@@ -160,7 +169,9 @@ impl<'a> PortableQueue<'a> {
                 return Err(PayloadError::Format);
             }
             let mut job = take_job(encoded)?;
-            if !queue.can_append(&job) || !level.identifies_jobs && needs_version_8(&job) {
+            let is_too_new = !level.identifies_jobs && needs_version_8(&job)
+                || !level.checks_dependencies && !job.details().inputs.is_sorted();
+            if is_too_new || !queue.can_append(&job) {
                 return Err(PayloadError::Format);
             }
             overhead += JOB_OVERHEAD_BYTES
@@ -193,7 +204,11 @@ impl<'a> PortableQueue<'a> {
     #[must_use]
     pub fn into_queue(self, users: &[u64], now_ms: u64) -> Queue {
         // Which jobs are due follows from the clock of this cluster.
-        let mut queue = Queue { ready_to: (now_ms, u64::MAX), ..Queue::new(self.settings, self.last) };
+        let mut queue = Queue {
+            ready_to: (now_ms, u64::MAX),
+            last_lost: self.last_lost,
+            ..Queue::new(self.settings, self.last)
+        };
         for (token, (name, until_ms)) in (FIRST_REVOKED_TOKEN..).zip(self.reserved) {
             queue.reserved.insert(Reservation { token, until_ms, name: name.into() });
         }
@@ -335,7 +350,7 @@ fn has_valid_details(job: &Job) -> bool {
         && details.backoff_ms.is_none_or(|ms| ms <= DAY_MS)
         && details.failed_run <= NUMBER_MAX
         && details.inputs.len() <= DEPENDENCIES_MAX
-        && details.inputs.last().is_none_or(|last| *last < job.number)
+        && details.inputs.iter().all(|input| *input < job.number)
         && (!details.is_retained || job.is_done() && details.inputs.is_empty())
         && (!details.is_superseded || job.is_finished())
         && (job.request.is_none() || matches!(job.state, State::Claimed { .. }))

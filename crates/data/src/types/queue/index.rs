@@ -154,8 +154,17 @@ impl Queue {
         self.link(&after);
     }
 
-    /// Removes a job, and unblocks the next job with the same name.
+    /// Removes a job that was cancelled, has failed, or is past its retention.
     pub(super) fn remove(&mut self, number: u64) {
+        let is_loss = |job: &Job| !job.is_done() || job.result.is_some();
+        if self.notes_lost_jobs && self.job(number).is_some_and(is_loss) {
+            self.last_lost = self.last_lost.max(number);
+        }
+        self.remove_completed(number);
+    }
+
+    /// Removes a job that leaves nothing that a later dependent could miss, and unblocks the next job with the same name.
+    pub(super) fn remove_completed(&mut self, number: u64) {
         self.fail_dependents(number);
         let at = self.jobs.position(|job| job.number < number);
         if self.jobs.get(at).is_some_and(|job| job.number == number)

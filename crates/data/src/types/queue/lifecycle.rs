@@ -106,7 +106,8 @@ impl Queue {
             }
             return match result.is_some() && (self.settings.retain_ms > 0 || self.has_readers(number)) {
                 true => self.end(number, JobOutcome::Done, now_ms, Some(b"")),
-                false => self.remove(number),
+                false if result.is_some() => self.remove(number),
+                false => self.remove_completed(number),
             };
         };
         let next = match saga.is_compensating {

@@ -24,6 +24,12 @@ impl Queue {
         parse_number(id).or_else(as_before_version_8).or_else(|| parse_uid(id))
     }
 
+    /// The job number in a UID. `None` for any other ID.
+    #[must_use]
+    pub fn number_in_uid(id: &[u8]) -> Option<u64> {
+        parse_uid(id)
+    }
+
     /// The finished or the unfinished jobs with a name.
     pub(super) fn of_name(&self, name: &[u8], is_over: bool) -> impl Iterator<Item = &Job> {
         let names = &self.names[usize::from(is_over)];

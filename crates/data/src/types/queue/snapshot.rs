@@ -1,6 +1,6 @@
 //! Snapshot serialization of a job queue. The fields are a header with the settings, each job in order of number, and each reserved name.
 //!
-//! What cluster versions 7 and 8 add to the header and to a job is written only if it is in use, so earlier versions keep their bytes.
+//! What cluster versions 7 to 9 add to the header and to a job is written only if it is in use, so earlier versions keep their bytes.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -16,6 +16,8 @@ use crate::varint::{DecodeError, put_bytes, put_varint, take_bytes, take_varint}
 const RESERVATION: u8 = 0;
 /// Added to the number of a job's state if the fields of [`put_extension`] follow its reason.
 const HAS_EXTENSION: u64 = 16;
+/// Added to the header's flag for a paused queue if the number of the last lost job follows it.
+const HAS_LOST_JOB: u64 = 2;
 
 impl Collection for Queue {
     fn layout(&self) -> u8 {
@@ -38,12 +40,16 @@ impl Collection for Queue {
 impl Queue {
     pub(super) fn put_head(&self) -> Vec<u8> {
         let Settings { tries, backoff_ms, limit, group_limit, max_len, keep, is_paused, .. } = self.settings;
-        let settings = [tries, backoff_ms, limit, group_limit, max_len, keep, u64::from(is_paused)];
+        let flags = u64::from(is_paused) | if self.last_lost > 0 { HAS_LOST_JOB } else { 0 };
+        let settings = [tries, backoff_ms, limit, group_limit, max_len, keep, flags];
         let mut out = Vec::new();
         [self.last_number, self.ready_to.0, self.ready_to.1, self.checked_until_ms]
             .iter()
             .chain(&settings)
             .for_each(|n| put_varint(&mut out, *n));
+        if self.last_lost > 0 {
+            put_varint(&mut out, self.last_lost);
+        }
         if self.settings.has_extension() {
             self.settings.put_extension(&mut out);
             self.put_windows(&mut out);
@@ -254,9 +260,10 @@ impl QueueBuilder {
                 group_limit,
                 max_len,
                 keep,
-                is_paused,
+                flags,
             ] = numbers;
-            let is_paused = is_paused == 1;
+            let is_paused = flags & !HAS_LOST_JOB == 1;
+            let last_lost = if flags & HAS_LOST_JOB != 0 { take_varint(&mut field)? } else { 0 };
             let mut settings = Settings {
                 tries,
                 backoff_ms,
@@ -270,8 +277,12 @@ impl QueueBuilder {
             if !field.is_empty() {
                 settings.take_extension(&mut field)?;
             }
-            self.queue =
-                Queue { ready_to: (ready_ms, ready_number), checked_until_ms, ..Queue::new(settings, last) };
+            self.queue = Queue {
+                ready_to: (ready_ms, ready_number),
+                checked_until_ms,
+                last_lost,
+                ..Queue::new(settings, last)
+            };
             self.has_head = true;
             return self.queue.take_windows(field);
         }

@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use quorate_data::level::Behaviour;
 use quorate_data::{error::CommandError, glob::Glob, number::parse_i64, random::Random};
 use quorate_inject::{Bug, is_injected};
 
@@ -113,12 +114,13 @@ pub(crate) fn scan(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), Comma
         let records = ctx.keyspace.databases[ctx.db()].table.iter_from(hash);
         records.map(|(hash, record)| (hash, Some(record).filter(|record| !ctx.keyspace.is_expired(record))))
     };
-    reply_scan(ctx.args, || ctx.depend_on_database(), from, reply)
+    reply_scan(ctx.args, ctx.keyspace.level(), || ctx.depend_on_database(), from, reply)
 }
 
 /// `from` iterates from a hash on, and yields `None` for a record that counts as work but is not returned.
 fn reply_scan<'a, I: Iterator<Item = (u64, Option<&'a Record>)>>(
     args: &[&[u8]],
+    level: &Behaviour,
     on_parsed: impl FnOnce(),
     from: impl FnOnce(u64) -> I,
     reply: &mut Reply<'_>,
@@ -127,7 +129,7 @@ fn reply_scan<'a, I: Iterator<Item = (u64, Option<&'a Record>)>>(
     const SLOT_TWICE: CommandError = CommandError::fixed("ERR SLOT option can only be specified once");
     let is_clusterscan = lookup(args[0]).is_some_and(|command| command.scans == Some(KeyScan::ClusterPage));
     let cursor =
-        Cursor::parse(args[1]).map_err(|error| if is_clusterscan { INVALID_CURSOR } else { error })?;
+        Cursor::parse(args[1], level).map_err(|error| if is_clusterscan { INVALID_CURSOR } else { error })?;
     let (mut type_name, mut slots): (Option<&[u8]>, Vec<&[u8]>) = (None, Vec::new());
     let options = ScanOptions::parse(&args[2..], |option, value| {
         if is_clusterscan && option.eq_ignore_ascii_case(b"slot") {
@@ -153,23 +155,24 @@ fn reply_scan<'a, I: Iterator<Item = (u64, Option<&'a Record>)>>(
     Ok(())
 }
 
-/// A command on a whole database of a read view, in all logs. It gets the arguments and a seed, and writes nothing if it fails.
-type ViewHandler = fn(&[ViewDatabase<'_>], &[&[u8]], u64, &mut Reply<'_>) -> Result<(), CommandError>;
+/// A command on a whole database of a read view, in all logs. It gets the arguments, the cluster version and a seed, and writes nothing if it fails.
+type ViewHandler =
+    fn(&[ViewDatabase<'_>], &[&[u8]], &Behaviour, u64, &mut Reply<'_>) -> Result<(), CommandError>;
 
 /// The handler of KEYS, SCAN, DBSIZE or RANDOMKEY in a read view.
 pub(crate) fn view_handler(command: &Command) -> Option<ViewHandler> {
     Some(match command.scans? {
-        KeyScan::All => |logs, args, _, reply| {
+        KeyScan::All => |logs, args, _, _, reply| {
             reply_keys(args[1], iter_logs_from(logs, 0).filter_map(|(_, record)| record), reply)
         },
-        KeyScan::Page | KeyScan::ClusterPage => {
-            |logs, args, _, reply| reply_scan(args, || (), |hash| iter_logs_from(logs, hash), reply)
-        }
-        KeyScan::Count => |logs, _, _, reply| {
+        KeyScan::Page | KeyScan::ClusterPage => |logs, args, level, _, reply| {
+            reply_scan(args, level, || (), |hash| iter_logs_from(logs, hash), reply)
+        },
+        KeyScan::Count => |logs, _, _, _, reply| {
             reply.count(logs.iter().map(|log| log.count_keys(usize::MAX)).sum::<usize>());
             Ok(())
         },
-        KeyScan::Random => |logs, _, seed, reply| {
+        KeyScan::Random => |logs, _, _, seed, reply| {
             let start = Random::new(seed).next_u64();
             match iter_logs_from(logs, start).chain(iter_logs_from(logs, 0)).find_map(|(_, record)| record) {
                 Some(record) => reply.bulk(record.key.as_bytes()),

@@ -101,13 +101,20 @@ fn info_text(ctx: &ReadCtx<'_>) -> String {
     if asked("modules") && ctx.keyspace.level().has_module_types {
         let _ = write!(out, "# Modules\r\n{}\r\n", modules::info(ctx.keyspace.level()));
     }
+    let is_extended = ctx.keyspace.level().extends_script_info;
+    if asked("cluster") && is_extended {
+        out += "# Cluster\r\ncluster_enabled:0\r\n\r\n";
+    }
     if asked("keyspace") {
         ctx.keyspace.needs_all(AllKeys::Loaded);
         out += "# Keyspace\r\n";
         for db in 0..ctx.keyspace.databases() {
             let stats = ctx.keyspace.stats(db);
             if stats.keys > 0 {
-                let _ = write!(out, "db{db}:keys={},expires={},avg_ttl=0\r\n", stats.keys, stats.expires);
+                let ttl_ms =
+                    if is_extended { ctx.keyspace.mean_ttl_ms(db, ctx.keyspace.time_ms()) } else { 0 };
+                let _ =
+                    write!(out, "db{db}:keys={},expires={},avg_ttl={ttl_ms}\r\n", stats.keys, stats.expires);
             }
         }
     }

@@ -284,7 +284,7 @@ fn reply_picks(hash: &Hash, picks: Picks, with_values: bool, random: &mut Random
 
 /// `HSCAN key cursor [MATCH pattern] [COUNT count] [NOVALUES]`
 pub(crate) fn hscan(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    let cursor = Cursor::parse(ctx.arg(2))?;
+    let cursor = Cursor::parse(ctx.arg(2), ctx.keyspace.level())?;
     let Some(hash) = ctx.get_hash(ctx.arg(1))? else {
         scan::reply_empty(reply);
         return Ok(());

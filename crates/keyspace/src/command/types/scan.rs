@@ -18,24 +18,57 @@ use crate::{command::reply::Reply, state::keyspace::Keyspace};
 /// The default number of elements that one call examines.
 const COUNT_DEFAULT: usize = 10;
 
-/// A cursor is the top 52 bits of the hash, plus one, so that clients that store cursors as doubles lose nothing.
-const CURSOR_SHIFT: u32 = 12;
+/// From cluster version 9 on, a position is the top 30 bits of a hash. Applications keep cursors in 32-bit integers, and Lua prints
+/// only 14 digits.
+const SHORT_SHIFT: u32 = 34;
+/// Before, a position was the top 52 bits.
+const LONG_SHIFT: u32 = 12;
+/// The highest short cursor. A long one is this small only within the first 2^-22 of a scan.
+const SHORT_CURSOR_MAX: u64 = 1 << (u64::BITS - SHORT_SHIFT);
+
+/// How a cluster version turns hashes into cursors. A cursor is 0 at the start and the end of a scan, and otherwise a position plus one.
+#[derive(Clone, Copy, Debug)]
+pub struct CursorFormat {
+    /// The bits of a hash that a position omits.
+    shift: u32,
+}
+
+impl CursorFormat {
+    /// The format of the cursors that this cluster version returns.
+    #[must_use]
+    pub fn of(level: &Behaviour) -> Self {
+        Self { shift: if level.has_short_cursors { SHORT_SHIFT } else { LONG_SHIFT } }
+    }
+
+    /// The cursor of the position that contains a hash.
+    #[must_use]
+    pub fn cursor_at(self, hash: u64) -> u64 {
+        (hash >> self.shift) + 1
+    }
+
+    /// The hash at which a cursor continues; `None` if it is beyond all hashes. A scan that began with long cursors can continue.
+    #[must_use]
+    pub fn first_hash(self, cursor: u64) -> Option<u64> {
+        let shift = if cursor > SHORT_CURSOR_MAX { LONG_SHIFT } else { self.shift };
+        cursor.saturating_sub(1).checked_mul(1 << shift)
+    }
+}
 
 /// The position at which a scan continues. As in Redis, it is validated before the key is looked up, and the options after.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Cursor(
-    /// 0, or the position plus one.
-    u64,
-);
+pub(crate) struct Cursor {
+    number: u64,
+    format: CursorFormat,
+}
 
 impl Cursor {
     /// Parses a cursor as Redis does, with the rules of C's `strtoul`: an empty string is 0, and a sign is allowed, so -1 is the largest
     /// number. No element has that position, so such a scan is empty and complete.
-    pub(crate) fn parse(text: &[u8]) -> Result<Self, CommandError> {
+    pub(crate) fn parse(text: &[u8], level: &Behaviour) -> Result<Self, CommandError> {
         const INVALID: CommandError = CommandError::fixed("ERR invalid cursor");
         let text = text.split(|byte| *byte == 0).next().unwrap_or_default();
         let (negative, digits) = match text {
-            [] => return Ok(Self(0)),
+            [] => (false, &b"0"[..]),
             [b'-', digits @ ..] => (true, digits),
             [b'+', digits @ ..] => (false, digits),
             digits => (false, digits),
@@ -45,20 +78,16 @@ impl Cursor {
         }
         let digits = std::str::from_utf8(digits).map_err(|_| INVALID)?;
         let number: u64 = digits.parse().map_err(|_| INVALID)?;
-        Ok(Self(if negative { number.wrapping_neg() } else { number }))
-    }
-
-    /// The hash at which to continue; `None` if the cursor is beyond all hashes.
-    fn first_hash(self) -> Option<u64> {
-        self.0.saturating_sub(1).checked_mul(1 << CURSOR_SHIFT)
+        let number = if negative { number.wrapping_neg() } else { number };
+        Ok(Self { number, format: CursorFormat::of(level) })
     }
 }
 
 impl Keyspace {
-    /// The SCAN cursor at a key. All shards of a cluster order keys the same way.
+    /// The place of a key in the order of SCAN. All shards of a cluster order keys the same way.
     #[must_use]
-    pub fn cursor_of(&self, key: &[u8]) -> u64 {
-        (self.hash(key) >> CURSOR_SHIFT) + 1
+    pub fn scan_hash(&self, key: &[u8]) -> u64 {
+        self.hash(key)
     }
 }
 
@@ -144,7 +173,7 @@ impl<'a> ScanOptions<'a> {
         reply: &mut Reply<'_>,
     ) -> Result<Page<T>, CommandError> {
         let found = all.inspect(|_| self.visited.update(|count| count + 1)).filter(wanted).collect();
-        self.finish(Page { found, next: Cursor(0) }, reply)
+        self.finish(Page { found, next: 0 }, reply)
     }
 
     /// The next page. `from` iterates from a given hash on, in hash order.
@@ -155,16 +184,18 @@ impl<'a> ScanOptions<'a> {
         wanted: impl Fn(&T) -> bool,
         reply: &mut Reply<'_>,
     ) -> Result<Page<T>, CommandError> {
-        let mut page = Page { found: Vec::new(), next: Cursor(0) };
-        let mut position = None;
-        for (looked_at, (hash, item)) in cursor.first_hash().map(from).into_iter().flatten().enumerate() {
+        let mut page = Page { found: Vec::new(), next: 0 };
+        let mut previous = None;
+        let elements = cursor.format.first_hash(cursor.number).map(from).into_iter().flatten();
+        for (looked_at, (hash, item)) in elements.enumerate() {
+            let here = cursor.format.cursor_at(hash);
             // Elements that share a position stay in one page, because a cursor cannot point between them.
-            if looked_at >= self.count && position != Some(hash >> CURSOR_SHIFT) {
-                page.next = Cursor((hash >> CURSOR_SHIFT) + 1);
+            if looked_at >= self.count && previous != Some(here) {
+                page.next = here;
                 break;
             }
             self.visited.update(|count| count + 1);
-            position = Some(hash >> CURSOR_SHIFT);
+            previous = Some(here);
             if wanted(&item) {
                 page.found.push(item);
             }
@@ -177,14 +208,14 @@ impl<'a> ScanOptions<'a> {
 #[derive(Debug)]
 pub(crate) struct Page<T> {
     found: Vec<T>,
-    next: Cursor,
+    next: u64,
 }
 
 impl<T> Page<T> {
     /// Writes the cursor and an array with `width` entries per element, which `put` writes.
     pub(crate) fn reply(self, reply: &mut Reply<'_>, width: usize, mut put: impl FnMut(&mut Reply<'_>, T)) {
         reply.array(2);
-        reply.bulk(itoa::Buffer::new().format(self.next.0).as_bytes());
+        reply.bulk(itoa::Buffer::new().format(self.next).as_bytes());
         reply.array(self.found.len() * width);
         for item in self.found {
             put(reply, item);
@@ -201,18 +232,28 @@ pub(crate) fn reply_empty(reply: &mut Reply<'_>) {
 
 #[cfg(test)]
 mod tests {
+    use quorate_data::level::{NEWEST, behaviour};
+
     use super::*;
+
+    const POSITION: u64 = 1 << SHORT_SHIFT;
+
+    fn page(hashes: &[u64], level: u16, cursor: u64, count: &[u8]) -> Page<u64> {
+        let options = ScanOptions::of_members(&[b"COUNT", count]).unwrap();
+        let cursor = Cursor::parse(cursor.to_string().as_bytes(), behaviour(level)).unwrap();
+        let from = |hash| hashes.iter().map(|&h| (h, h)).skip_while(move |(h, _)| *h < hash);
+        options.page(cursor, from, |_| true, &mut Reply::discard()).unwrap()
+    }
 
     /// Scans `hashes` to the end and returns all pages. `between` may change them after each page.
     fn scan(hashes: &mut Vec<u64>, count: &[u8], mut between: impl FnMut(&mut Vec<u64>)) -> Vec<Vec<u64>> {
-        let options = ScanOptions::of_members(&[b"COUNT", count]).unwrap();
-        let (mut cursor, mut pages) = (Cursor(0), Vec::new());
+        let (mut cursor, mut pages) = (0, Vec::new());
         loop {
-            let from = |hash| hashes.iter().map(|&h| (h, h)).skip_while(move |(h, _)| *h < hash);
-            let page = options.page(cursor, from, |_| true, &mut Reply::discard()).unwrap();
+            let page = page(hashes, NEWEST, cursor, count);
             pages.push(page.found);
             cursor = page.next;
-            if cursor.0 == 0 {
+            assert!(i32::try_from(cursor).is_ok());
+            if cursor == 0 {
                 return pages;
             }
             between(hashes);
@@ -230,33 +271,53 @@ mod tests {
 
     #[test]
     fn what_shares_a_position_stays_together() {
-        let mut hashes = vec![1 << 12, (1 << 12) + 1, (1 << 12) + 2, 2 << 12, u64::MAX - 1, u64::MAX];
-        assert_eq!(
-            scan(&mut hashes, b"1", |_| ()),
-            [vec![1 << 12, (1 << 12) + 1, (1 << 12) + 2], vec![2 << 12], vec![u64::MAX - 1, u64::MAX]]
-        );
+        let groups = [
+            vec![POSITION, POSITION + 1, 2 * POSITION - 1],
+            vec![2 * POSITION],
+            vec![u64::MAX - 1, u64::MAX],
+        ];
+        assert_eq!(scan(&mut groups.concat(), b"1", |_| ()), groups);
     }
 
     #[test]
     fn what_is_there_throughout_is_found() {
-        let mut hashes: Vec<u64> = (0..1000).map(|n| n << 30).collect();
+        let mut hashes: Vec<u64> = (0..1000).map(|n| n << 33).collect();
         let mut n = 0;
         let pages = scan(&mut hashes, b"7", |hashes| {
             // Remove some odd elements and add a new one.
             n += 1;
-            hashes.retain(|hash| (hash >> 30) % 2 == 0 || (hash >> 30) % 100 != n % 100);
-            hashes.push((n << 33) | (1 << 14));
+            hashes.retain(|hash| (hash >> 33) % 2 == 0 || (hash >> 33) % 100 != n % 100);
+            hashes.push((n << 36) | (1 << 14));
             hashes.sort_unstable();
         });
         let found = pages.concat();
-        for hash in (0..1000).step_by(2).map(|n| n << 30) {
+        for hash in (0..1000).step_by(2).map(|n| n << 33) {
             assert_eq!(found.iter().filter(|found| **found == hash).count(), 1);
         }
     }
 
     #[test]
+    fn a_scan_continues_when_the_cluster_version_is_raised() {
+        // Neighbours share a short position, but not a long one.
+        let hashes: Vec<u64> = (1..=15).flat_map(|n| [n << 58, (n << 58) + (1 << 20)]).collect();
+        for pages_before in 1..10 {
+            let (mut cursor, mut found) = (0, Vec::new());
+            for level in std::iter::repeat_n(8, pages_before).chain(std::iter::repeat(9)) {
+                let page = page(&hashes, level, cursor, b"3");
+                found.extend(page.found);
+                cursor = page.next;
+                assert_eq!(cursor > SHORT_CURSOR_MAX, level == 8);
+                if cursor == 0 {
+                    break;
+                }
+            }
+            assert_eq!(found, hashes);
+        }
+    }
+
+    #[test]
     fn cursors_are_read_as_c_reads_them() {
-        let cursor = |text: &[u8]| Cursor::parse(text).map(|cursor| cursor.0).ok();
+        let cursor = |text: &[u8]| Cursor::parse(text, behaviour(NEWEST)).map(|cursor| cursor.number).ok();
         assert_eq!(cursor(b"17"), Some(17));
         assert_eq!(cursor(b"+17"), Some(17));
         assert_eq!(cursor(b""), Some(0));
@@ -265,10 +326,7 @@ mod tests {
         for text in [&b"x"[..], b"1x", b"18446744073709551616", b"1.5", b"-"] {
             assert_eq!(cursor(text), None, "{text:?}");
         }
-        let options = ScanOptions::of_members(&[]).unwrap();
-        let page = options
-            .page(Cursor(u64::MAX), |_| [(0, 0)].into_iter(), |_| true, &mut Reply::discard())
-            .unwrap();
-        assert_eq!((page.found.len(), page.next.0), (0, 0));
+        let page = page(&[0, u64::MAX], NEWEST, u64::MAX, b"10");
+        assert_eq!((page.found.len(), page.next), (0, 0));
     }
 }

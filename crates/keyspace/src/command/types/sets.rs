@@ -367,7 +367,7 @@ fn store(ctx: &mut WriteCtx<'_>, event: &'static str, set: Set, reply: &mut Repl
 
 /// `SSCAN key cursor [MATCH pattern] [COUNT count]`
 pub(crate) fn sscan(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    let cursor = Cursor::parse(ctx.arg(2))?;
+    let cursor = Cursor::parse(ctx.arg(2), ctx.keyspace.level())?;
     let Some(set) = ctx.get_set(ctx.arg(1))? else {
         scan::reply_empty(reply);
         return Ok(());

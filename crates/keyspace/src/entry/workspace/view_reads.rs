@@ -42,8 +42,8 @@ impl Workspace {
             }
             host.reply(0, &mut |reply| {
                 let begun = reply.begin();
-                if let Err(error) =
-                    reply.measured(ReplyKind::Read, |reply, _| handler(&logs, args, seed, reply))
+                if let Err(error) = reply
+                    .measured(ReplyKind::Read, |reply, _| handler(&logs, args, keyspace.level(), seed, reply))
                 {
                     reply.error(&error);
                 }

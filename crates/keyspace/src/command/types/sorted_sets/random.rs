@@ -84,7 +84,7 @@ fn member_at(set: &SortedSet, rank: usize) -> (&[u8], f64) {
 
 /// `ZSCAN key cursor [MATCH pattern] [COUNT count] [NOSCORES]`
 pub(crate) fn zscan(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
-    let cursor = Cursor::parse(ctx.arg(2))?;
+    let cursor = Cursor::parse(ctx.arg(2), ctx.keyspace.level())?;
     let Some(set) = ctx.get_sorted_set(ctx.arg(1))? else {
         scan::reply_empty(reply);
         return Ok(());
