@@ -255,7 +255,7 @@ tools:
 	./tests/install-tools
 
 extended-tools: tools
-	./tests/install-tools search-libraries kubernetes
+	./tests/install-tools search-libraries kubernetes applications
 
 # Caches the bytecode of the tests. Otherwise each worker of pytest would compile all of them.
 bytecode: tools
