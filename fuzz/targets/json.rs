@@ -4,7 +4,7 @@
 #![no_main]
 
 use quorate_data::collection::Collection;
-use quorate_data::types::json::{Condition, Document, Editor, Number, Path, Steps, Write, is_simple_path};
+use quorate_data::types::json::{Condition, Dialect, Document, Editor, Number, Path, Steps, Write, is_simple_path};
 
 fn seed_corpus() -> Vec<Vec<u8>> {
     let members = String::from_iter((0..40).map(|n| format!(r#""m{n}":[0.1,0.2,0.3,0.4,0.6],"#)));
@@ -39,7 +39,7 @@ fn steps() -> Steps {
 
 fn run(data: &[u8]) -> Option<()> {
     let (text, rest) = data.split_at(data.iter().position(|byte| *byte == b'\n')?);
-    let path = Path::parse_within(text, &mut steps()).ok()?;
+    let path = Path::parse_within(text, Dialect::Rfc9535, &mut steps()).ok()?;
     let mut document = Document::parse(rest).ok().or_else(|| Document::from_cbor(&rest[1..]))?;
     check(&document);
     assert!(path.find(document.root(), &mut steps()).ok()?.len() <= 1 || !is_simple_path(text));

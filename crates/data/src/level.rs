@@ -111,6 +111,8 @@ pub struct Behaviour {
     pub identifies_jobs: bool,
     /// JSON documents, Bloom filters and cuckoo filters exist, with their payloads, modules and ACL categories.
     pub has_module_types: bool,
+    /// JSON paths decode the escapes of RFC 9535, and a filter selects nothing in a scalar.
+    pub follows_rfc_9535: bool,
     /// Search indexes can be defined, and flushes drop their definitions.
     pub has_search: bool,
     /// The cursors of SCAN, its variants and FT.CURSOR fit 31 bits.
@@ -181,6 +183,7 @@ impl Behaviour {
             saves_fork_versions: level >= 9,
             identifies_jobs: eight,
             has_module_types: eight,
+            follows_rfc_9535: level >= 9,
             has_search: eight,
             has_short_cursors: level >= 9,
             checks_dependencies: level >= 9,

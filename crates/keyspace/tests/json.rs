@@ -1,5 +1,6 @@
 //! The replies, errors and limits of the JSON commands. The data crate compares documents with a model.
 
+use crate::replica::Replica;
 use crate::transcript::Server;
 
 /// Like `transcript::check`, with `'` for the quotes of JSON and `·` for a space within a word.
@@ -157,4 +158,38 @@ fn a_script_pays_for_the_work_of_documents_and_filters() {
             server.run(&[b"EVAL", format!("for n=1,100 do redis.pcall({args}) end").as_bytes(), b"0"]);
         assert_eq!(reply.contains("more steps than a script may take"), is_stopped, "{args}: {reply}");
     }
+}
+
+/// Runs each line at cluster versions 8 and 9. A reply is given by its start.
+fn check_versions(cases: &[(&str, [&str; 2])]) {
+    for (at, level) in [8, 9].into_iter().enumerate() {
+        let mut server = Replica::at_level(level, 1);
+        for (command, expected) in cases {
+            let reply = server.run_args(0, &Vec::from_iter(command.split(' ').map(str::as_bytes)));
+            assert!(reply.starts_with(expected[at]), "version {level}: {command}: {reply}");
+        }
+    }
+}
+
+#[test]
+fn paths_follow_rfc_9535_from_cluster_version_9_on() {
+    let (none, one, invalid) = (r#""[]""#, r#""[1]""#, "-ERR invalid JSON path");
+    check_versions(&[
+        (r#"JSON.SET k $ {"é😀":1,"\b\f\n\r\t/":1,"a\\d":1,"'\"":1,"l":[{"n":"ë","i":1}]}"#, ["+OK"; 2]),
+        (r#"JSON.GET k $["\u00E9\ud83d\ude00"]"#, [none, one]),
+        (r"JSON.GET k $['\b\f\n\r\t\/']", [none, one]),
+        (r#"JSON.GET k $.l[?(@.n=="\u00eb")].i"#, [none, one]),
+        (r#"JSON.GET k $["a\\d"]"#, [one; 2]),
+        (r#"JSON.GET k $['\'\"']"#, [one; 2]),
+        (r#"JSON.GET k $.l[?("x1"=~"\bx\d")].i"#, [one; 2]),
+        (r#"JSON.GET k $["a\d"]"#, [one, invalid]),
+        (r#"JSON.GET k $["\ud83d"]"#, [none, invalid]),
+        (r#"JSON.GET k $["\ud83d\u0041"]"#, [none, invalid]),
+        (r#"JSON.GET k $["\ude00"]"#, [none, invalid]),
+        (r#"JSON.GET k $["\u+0e9"]"#, [none, invalid]),
+        (r#"JSON.DEL k $.l[0].i[?(@.s!="a")]"#, ["1", "0"]),
+        (r#"FT.CREATE i ON JSON SCHEMA $["\d"] AS d TAG"#, ["+OK", "-ERR Invalid JSONPath"]),
+        (r#"FT.CREATE j ON JSON SCHEMA $["\u00e9"] AS e TAG"#, ["+OK"; 2]),
+        (r#"FT.ALTER j SCHEMA ADD $["\d"] AS d TAG"#, ["+OK", "-ERR Invalid JSONPath"]),
+    ]);
 }

@@ -161,21 +161,102 @@ fn a_small_change_is_replicated_as_a_delta() {
     }
 }
 
-#[test]
-fn a_json_write_that_redis_may_execute_differently_is_sent_as_its_changes() {
-    let (mut shards, mut merge) = ([mirrored()], Merge::new(1));
-    for (line, expected) in [
-        (r#"JSON.SET j $ {"a":[1],"n":1}"#, r#"JSON.SET j $ {"a":[1],"n":1}"#),
-        ("JSON.ARRPOP j a", "JSON.ARRPOP j a"),
-        ("JSON.NUMINCRBY j $['n','n'] 2", r#"JSON.NUMINCRBY j $["n"] 2"#),
-        ("JSON.MSET j $.o {} j $.o.n 1", "JSON.SET j $.o {}; JSON.SET j $.o.n 1"),
-        (r#"JSON.MERGE j $.o {"n":null}"#, r#"JSON.DEL j $["o"]["n"]"#),
-    ] {
+/// Runs each line, compares what is sent for it, and checks that this gives a replica the same keys.
+fn check_sent(cases: &[(&str, &str)]) {
+    let (mut shards, mut merge, mut replica) = ([mirrored()], Merge::new(1), Keyspace::new(16));
+    for (line, expected) in cases {
         run(&mut shards[0], 10, line);
-        assert_eq!(text(&reported(&mut merge, &mut shards)).replace('\\', ""), expected);
+        let reported = reported(&mut merge, &mut shards);
+        replay(&mut replica, &mut 0, &reported, &|| (*line).to_owned());
+        assert_eq!(contents(&shards[0], 10), contents(&replica, 10), "{line}");
+
+        let sent = reported.iter().filter(|line| line[0] != b"SELECT").map(|line| match &line[0][..] {
+            b"RESTORE" => "RESTORE".to_owned(),
+            _ => String::from_utf8(line.join(&b' ')).unwrap(),
+        });
+        assert_eq!(Vec::from_iter(sent).join("; "), *expected, "{line}");
     }
+}
+
+#[test]
+fn a_json_write_is_sent_with_resolved_paths_and_stored_values() {
+    check_sent(&[
+        (r#"JSON.SET j . {"a":[1,2,3],"n":0,"n":1e0}"#, r#"JSON.SET j $ {"a":[1,2,3],"n":1.0}"#),
+        ("JSON.NUMINCRBY j $['n','n'] 2", r#"JSON.SET j $["n"] 3.0"#),
+        (r#"JSON.SET j $.größe "x""#, r#"JSON.SET j $["größe"] "x""#),
+        (r#"JSON.STRAPPEND j $["gr\u00f6ße"] "y""#, r#"JSON.STRAPPEND j $["größe"] "y""#),
+        ("JSON.ARRINSERT j a -1 7 8", r#"JSON.ARRINSERT j $["a"] 2 7 8"#),
+        ("JSON.ARRINSERT j a 5 9", r#"JSON.ARRAPPEND j $["a"] 9"#),
+        ("JSON.ARRPOP j a 99", r#"JSON.ARRPOP j $["a"] 5"#),
+        ("JSON.DEL j $.a[?(!(@<7e0))]", r#"JSON.DEL j $["a"][3]; JSON.DEL j $["a"][2]"#),
+        ("JSON.ARRTRIM j a -2 9", r#"JSON.ARRTRIM j $["a"] 1 2"#),
+        ("JSON.ARRTRIM j a 5 9", r#"JSON.SET j $["a"] []"#),
+        ("JSON.MSET j $.o {} j $.o.n 1", r#"JSON.SET j $["o"] {}; JSON.SET j $["o"]["n"] 1"#),
+        (
+            r#"JSON.MERGE j $.o {"n":null,"p":{"q":null}}"#,
+            r#"JSON.DEL j $["o"]["n"]; JSON.SET j $["o"]["p"] {}"#,
+        ),
+        (r#"JSON.MERGE j $.o.p {"\"":1,"\n":2}"#, r#"JSON.SET j $["o"]["p"] {"\"":1,"\n":2}"#),
+    ]);
+}
+
+#[test]
+fn no_json_command_deletes_the_last_member_at_a_replica() {
+    let deep = format!("JSON.SET j $.b {}{}", "[".repeat(127), "]".repeat(127));
+    check_sent(&[
+        (r#"JSON.SET j $ {"a":5}"#, r#"JSON.SET j $ {"a":5}"#),
+        (r#"JSON.MERGE j $ {"a":null,"b":5}"#, r#"JSON.SET j $ {}; JSON.SET j $["b"] 5"#),
+        (&deep, "RESTORE"),
+        ("PEXPIREAT j 99", "PEXPIREAT j 99"),
+        ("JSON.DEL j b", "JSON.SET j $ {}; PEXPIREAT j 99"),
+        ("JSON.DEL j", "DEL j"),
+    ]);
+}
+
+#[test]
+fn a_filter_is_sent_as_its_settings_and_its_items() {
+    check_sent(&[
+        ("CF.ADD c a", "CF.RESERVE c 1024 BUCKETSIZE 2 MAXITERATIONS 20 EXPANSION 1; CF.ADD c a"),
+        ("CF.INSERTNX c CAPACITY 9 ITEMS items b", "CF.INSERTNX c ITEMS items b"),
+        ("CF.DEL c a", "CF.DEL c a"),
+        (
+            "CF.RESERVE d 9 BUCKETSIZE 3 EXPANSION 3",
+            "CF.RESERVE d 12 BUCKETSIZE 3 MAXITERATIONS 20 EXPANSION 4",
+        ),
+        ("BF.ADD b a", "BF.RESERVE b 0.01 100 EXPANSION 2; BF.ADD b a"),
+        (
+            "BF.INSERT e ERROR 0.9 EXPANSION 0 ITEMS a",
+            "BF.RESERVE e 0.25 100 NONSCALING; BF.INSERT e ITEMS a",
+        ),
+    ]);
+}
+
+#[test]
+#[ignore = "extended"]
+fn a_compaction_that_stops_at_its_limit_sends_the_whole_filter() {
+    // Two layers of 1 Mi buckets with one slot. The older one is empty and the newer one is full.
+    let slots = 1_u64 << 20;
+    let header =
+        [[slots, slots, 0, 2].map(u64::to_le_bytes).concat(), [1, 20, 1].map(u16::to_le_bytes).concat()]
+            .concat();
+    let (mut shards, mut merge) = ([mirrored()], Merge::new(1));
+    for (cursor, chunk) in [(1, header), (2 * slots + 1, vec![1; slots as usize])] {
+        let line: [&[u8]; 4] = [b"CF.LOADCHUNK", b"c", &cursor.to_string().into_bytes(), &chunk];
+        assert!(apply(&mut shards[0], 10, 0, &line).starts_with("+OK"));
+    }
+    reported(&mut merge, &mut shards);
+
+    for expected in ["RESTORE", "CF.COMPACT"] {
+        run(&mut shards[0], 10, "CF.COMPACT c");
+        assert_eq!(reported(&mut merge, &mut shards).last().unwrap()[0], expected.as_bytes());
+    }
+}
+
+#[test]
+fn a_change_of_a_document_or_filter_needs_a_module() {
+    let mut shards = [mirrored()];
     for (line, needs_module) in
-        [("BF.ADD b a", true), ("SET s 1", false), ("CF.ADD c a", true), ("JSON.SET j n 1", true)]
+        [("BF.ADD b a", true), ("SET s 1", false), ("CF.ADD c a", true), ("JSON.SET j $ 1", true)]
     {
         run(&mut shards[0], 10, line);
         assert_eq!(shards[0].psync_source().changes().unwrap().needs_module, needs_module, "{line}");
@@ -215,15 +296,10 @@ fn no_command_sends_a_whole_collection_unless_it_replaces_it() {
         });
         apply(&mut shards[0], time_ms, 0, &line);
         let reported = reported(&mut merge, &mut shards);
-        let has_prefix =
-            |prefix: &[u8]| line.iter().any(|word| word.to_ascii_lowercase().starts_with(prefix));
-        let is_empty_document = |payload: &[u8]| has_prefix(b"json.") && payload.len() <= 25;
-        let is_whole = reported
-            .iter()
-            .any(|sent| sent[0] == b"RESTORE" && existing.contains(&sent[1]) && !is_empty_document(&sent[3]));
+        let is_whole = reported.iter().any(|sent| sent[0] == b"RESTORE" && existing.contains(&sent[1]));
         let may_replace =
             line.iter().any(|word| REPLACE.iter().any(|name| word.eq_ignore_ascii_case(name.as_bytes())));
-        assert!(!is_whole || may_replace || has_prefix(b"cf."), "{}", text(&[line]));
+        assert!(!is_whole || may_replace, "{}", text(&[line]));
     }
 }
 

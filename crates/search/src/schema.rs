@@ -218,7 +218,7 @@ impl Schema {
         let mut steps = Steps::at_most(PATH_STEPS + PATH_STEPS_PER_BYTE * document.byte_len())
             .with_matches_max(MATCHES_MAX);
         let before = steps.spent();
-        let found = Path::parse_within(path, &mut parsing)?.find(document.root(), &mut steps);
+        let found = Path::parse_indexed(path, &mut parsing)?.find(document.root(), &mut steps);
 
         // The steps count towards the size, which thus bounds the time of all paths together.
         let spent = parsing.spent() + steps.spent() - before;

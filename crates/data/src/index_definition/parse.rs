@@ -7,7 +7,7 @@ use super::{
     DEFINITION_BYTES_MAX, Definition, FIELDS_MAX, KeyType, LANGUAGES, NAME_BYTES_MAX, PREFIXES_MAX, fields,
 };
 use crate::error::CommandError;
-use crate::types::json::{Path, Steps};
+use crate::types::json::{Dialect, Path, Steps};
 
 const STOP_WORDS_MAX: usize = 4096;
 /// The steps for parsing all paths of a definition. Regular expressions take most.
@@ -135,19 +135,32 @@ impl Definition {
         if let Some(field) = self.fields.iter().find(|field| !names.insert(&field.name)) {
             return Err(CommandError::new(format!("Duplicate field in schema - {}", shown(&field.name))));
         }
-        if self.key_type == KeyType::Json {
-            let mut steps = Steps::default();
-            for path in self.fields.iter().map(|field| &field.identifier).chain(&self.score_field) {
-                Path::parse_within(path, &mut steps).map_err(|error| {
-                    let reason = error.text().trim_start_matches("ERR ");
-                    CommandError::new(format!("ERR Invalid JSONPath '{}': {reason}", shown(path)))
-                })?;
-                if steps.spent() > PATH_STEPS_MAX {
-                    return Err(CommandError::fixed("ERR the JSON paths of this index are too complex"));
-                }
+        // Stored definitions pass through here too, so this must accept what cluster version 8 did.
+        self.check_paths(Dialect::Version8, 0)?;
+        check_size(&self.to_args())
+    }
+
+    /// Checks the JSON paths, except those that an index with `old_fields` fields had already.
+    ///
+    /// # Errors
+    /// If one is invalid in `dialect`, or they are too complex.
+    pub fn check_paths(&self, dialect: Dialect, old_fields: usize) -> Result {
+        if self.key_type != KeyType::Json {
+            return Ok(());
+        }
+
+        let mut steps = Steps::default();
+        let score_field = self.score_field.as_ref().filter(|_| old_fields == 0);
+        for path in self.fields[old_fields..].iter().map(|field| &field.identifier).chain(score_field) {
+            Path::parse_within(path, dialect, &mut steps).map_err(|error| {
+                let reason = error.text().trim_start_matches("ERR ");
+                CommandError::new(format!("ERR Invalid JSONPath '{}': {reason}", shown(path)))
+            })?;
+            if steps.spent() > PATH_STEPS_MAX {
+                return Err(CommandError::fixed("ERR the JSON paths of this index are too complex"));
             }
         }
-        check_size(&self.to_args())
+        Ok(())
     }
 }
 

@@ -42,6 +42,24 @@ pub fn is_supported(id: u64) -> bool {
     matches!(id, JSON_TEXT | JSON_CBOR | BLOOM | CUCKOO)
 }
 
+/// A JSON document as another server has written it.
+pub enum JsonSource<'a> {
+    /// In encoding version 3.
+    Text(Cow<'a, [u8]>),
+    /// In encoding version 4.
+    Cbor(Cow<'a, [u8]>),
+}
+
+/// The document in a payload, before it is decoded. `None` for any other type.
+pub fn json_source(payload: &[u8]) -> Option<JsonSource<'_>> {
+    let mut reader = Reader::new(payload.strip_prefix(&[kind::MODULE])?, true);
+    match reader.length()? {
+        JSON_TEXT => take_bytes(&mut reader).map(JsonSource::Text),
+        JSON_CBOR => take_bytes(&mut reader).map(JsonSource::Cbor),
+        _ => None,
+    }
+}
+
 /// Appends the type byte and a value.
 pub(super) fn put(out: &mut Vec<u8>, id: u64, put_items: impl FnOnce(&mut Vec<u8>)) {
     out.push(kind::MODULE);

@@ -95,7 +95,7 @@ pub struct Insertion {
 impl Layer {
     /// `None` if a parameter is out of range. The smallest error rate needs 1,074 probes.
     fn new(capacity: u64, error: f64) -> Option<Self> {
-        let bits_per_item = -libm::log(error) / LN_2_SQUARED;
+        let bits_per_item = bits_per_item(error);
         let bits = ((capacity as f64 * bits_per_item) as u64).clamp(1, 1 << 63).next_multiple_of(64);
         let layer = Self { capacity, error, probes: probes(bits_per_item), bits_per_item, bits, items: 0 };
         (capacity > 0 && error > 0.0 && error < 1.0).then_some(layer)
@@ -129,6 +129,10 @@ impl Layer {
             ((bit / 8) as usize, 1 << (bit % 8))
         })
     }
+}
+
+fn bits_per_item(error: f64) -> f64 {
+    -libm::log(error) / LN_2_SQUARED
 }
 
 fn probes(bits_per_item: f64) -> u32 {
@@ -174,6 +178,19 @@ impl Bloom {
             SCALING => Settings { capacity, error: error * 2.0, expansion: self.header.expansion },
             _ => Settings { capacity, error, expansion: 0 },
         }
+    }
+
+    /// A copy without what may differ between equal filters of two servers: the last digit of a logarithm, and an unused expansion.
+    #[must_use]
+    pub fn normalized(&self) -> Self {
+        let mut copy = self.clone();
+        if copy.header.options == NON_SCALING {
+            copy.header.expansion = Settings::default().expansion;
+        }
+        for layer in &mut copy.header.layers {
+            layer.bits_per_item = bits_per_item(layer.error);
+        }
+        copy
     }
 
     /// Whether the item may have been added.

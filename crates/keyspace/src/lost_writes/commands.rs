@@ -2,6 +2,7 @@
 
 use quorate_data::error::CommandError;
 use quorate_data::random::Random;
+use quorate_data::types::json::Dialect;
 use quorate_inject::{Bug, is_injected};
 use quorate_resp::encode_command;
 
@@ -73,7 +74,7 @@ impl WriteCtx<'_> {
             db,
             args,
             random: self.random(),
-            json: JsonLines::default(),
+            json: JsonLines::new(Dialect::of(self.keyspace.level())),
         };
         let result = if command.is_script() { self.call_lost_script(run) } else { run(self) };
         self.keyspace.with_journal(|keyspace, journal| {
@@ -120,7 +121,7 @@ impl Keyspace {
             db: 0,
             args: &[],
             random: Random::new(0),
-            json: JsonLines::default(),
+            json: JsonLines::new(Dialect::of(self.level())),
         };
         self.with_journal(|keyspace, journal| keyspace.put_changes(journal, &mut cause));
     }

@@ -3,25 +3,35 @@
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_data::types::json::{Change, Document, PathChange, Selection, path_text};
+use quorate_data::types::json::{
+    Change, Dialect, Document, Editor, PathChange, PortableWrite, Selection, Steps, path_text,
+};
 use quorate_data::value::Value;
 
 use crate::command::JsonWrite;
-use crate::command::types::json::path_changes;
+use crate::command::types::json::repeat;
 use crate::state::regions::effect::Args;
 
 /// Splits a command line by its keys, at most once.
-#[derive(Default)]
-pub(crate) struct JsonLines<'a>(OnceCell<BTreeMap<&'a [u8], Vec<&'a [u8]>>>);
+pub(crate) struct JsonLines<'a> {
+    dialect: Dialect,
+    by_key: OnceCell<BTreeMap<&'a [u8], Vec<&'a [u8]>>>,
+}
 
 /// A JSON command with one key.
 #[derive(Clone, Copy)]
 pub(crate) struct JsonLine<'a> {
     pub(crate) write: JsonWrite,
     pub(crate) args: &'a [&'a [u8]],
+    pub(crate) dialect: Dialect,
 }
 
 impl<'a> JsonLines<'a> {
+    /// For a command that has run in this dialect.
+    pub(crate) fn new(dialect: Dialect) -> Self {
+        Self { dialect, by_key: OnceCell::new() }
+    }
+
     /// The part of a command that concerns one of its keys.
     pub(crate) fn of(&self, write: JsonWrite, args: &'a [&'a [u8]], key: &[u8]) -> JsonLine<'_> {
         let split = || {
@@ -31,13 +41,9 @@ impl<'a> JsonLines<'a> {
             }
             lines
         };
-        let own = (write == JsonWrite::SetMany).then(|| self.0.get_or_init(split).get(key)).flatten();
-        JsonLine { write, args: own.map_or(args, Vec::as_slice) }
+        let own = (write == JsonWrite::SetMany).then(|| self.by_key.get_or_init(split).get(key)).flatten();
+        JsonLine { write, args: own.map_or(args, Vec::as_slice), dialect: self.dialect }
     }
-}
-
-fn contains(text: &[u8], part: &[u8]) -> bool {
-    text.windows(part.len()).any(|window| window == part)
 }
 
 impl<'a> JsonLine<'a> {
@@ -62,16 +68,32 @@ impl<'a> JsonLine<'a> {
 
     /// Its changes, and how it has found their places.
     pub(crate) fn evaluate(self, old: Option<&Value>) -> Option<(Vec<PathChange>, Selection)> {
-        path_changes(self.write, self.args, self.args[1], old.and_then(|old| old.as_json().ok()))
+        self.evaluate_within(old, Steps::unlimited())
     }
 
-    /// Whether it has the same effect in Redis. That changes a value once for each time that it matches, has other regular expressions,
-    /// and keeps some nulls of a merge patch.
-    pub(super) fn is_portable(self) -> bool {
-        let may_differ =
-            |path: &&[u8]| path.contains(&b',') || contains(path, b"..") || contains(path, b"=~");
-        let has_null = self.write == JsonWrite::Merge && contains(self.args[3], b"null");
-        !has_null && !self.paths().iter().any(may_differ)
+    fn evaluate_within(self, old: Option<&Value>, mut steps: Steps) -> Option<(Vec<PathChange>, Selection)> {
+        let mut editor = Editor::recording(old.and_then(|old| old.as_json().ok()));
+        repeat(self.write, self.args, self.dialect, &mut editor, &mut steps).ok()?;
+        let selection = editor.selection();
+        Some((editor.into_changes()?, selection))
+    }
+
+    /// Whether it has the same effect in the dialect of cluster version 8, in which other regions repeat commands.
+    pub(crate) fn is_same_in_version_8(self, old: Option<&Value>) -> bool {
+        let has = |byte: u8| self.paths().iter().any(|path| path.contains(&byte));
+        if self.dialect == Dialect::Version8 {
+            return true;
+        }
+        if has(b'\\') {
+            return false;
+        }
+        if !has(b'?') {
+            return true;
+        }
+
+        // There a filter also tests scalars. The command has not paid for that work, so it is limited.
+        let repeated = Self { dialect: Dialect::Version8, ..self }.evaluate_within(old, Steps::default());
+        repeated.is_some_and(|(changes, _)| Some(changes) == self.changes(old))
     }
 
     /// The JSON texts that a command with the same effect as one of its changes has after the path.
@@ -87,11 +109,13 @@ impl<'a> JsonLine<'a> {
     }
 }
 
-/// Some versions of Redis delete the key with the last member of a document, so such a document is sent whole.
-pub(super) fn is_empty_document(value: &Value) -> bool {
-    /// An empty object or array is smaller.
-    const SMALL_BYTES: usize = 32;
-    matches!(value, Value::Json(root) if root.byte_len() < SMALL_BYTES && matches!(&root.to_text()[..], b"{}" | b"[]"))
+/// What a Redis replica must execute to repeat these commands on `old`. `None` if it needs the whole document.
+pub(super) fn portable_writes(old: Option<&Document>, lines: &[JsonLine<'_>]) -> Option<Vec<PortableWrite>> {
+    let mut editor = Editor::recording_portable(old);
+    for line in lines {
+        repeat(line.write, line.args, line.dialect, &mut editor, &mut Steps::unlimited()).ok()?;
+    }
+    editor.into_portable()
 }
 
 pub(crate) fn slices(words: &[Vec<u8>]) -> Vec<&[u8]> {

@@ -5,13 +5,14 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `translate`, `member_ttl`, `streams`, `documents` | translating the effect of a command into Redis commands |
+//! | `translate`, `member_ttl`, `streams`, `documents`, `filters` | translating the effect of a command into Redis commands |
 //! | `remote` | the same for what other regions do to documents and filters |
 //! | `merge` | merging the commands of all shards into one stream |
 //! | `full_sync` | the keys as an RDB file |
 //! | `index_fields` | the definitions of search indexes in that file |
 
 pub(crate) mod documents;
+mod filters;
 pub(crate) mod full_sync;
 mod index_fields;
 pub(crate) mod member_ttl;

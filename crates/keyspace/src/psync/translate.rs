@@ -5,7 +5,7 @@ use quorate_data::error::CommandError;
 use quorate_data::number::I64_TEXT_BYTES_MAX;
 use quorate_data::random::Random;
 use quorate_data::rdb::{self, Version};
-use quorate_data::types::json::{PathChange, path_text};
+use quorate_data::types::json::Dialect;
 use quorate_data::types::list::End;
 use quorate_data::types::sample::sample;
 use quorate_data::types::sorted_set::SortedSet;
@@ -13,15 +13,14 @@ use quorate_data::types::stream::Stream;
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
-use super::documents::{JsonLine, JsonLines, is_empty_document, slices};
+use super::documents::{JsonLine, JsonLines, portable_writes, slices};
 use super::full_sync::has_stream_settings;
 use super::streams;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::routing::keys_of;
-use crate::command::{Change, Command, Effects, Group, JsonWrite, Psync, Region};
+use crate::command::{Change, Command, Effects, Group, Psync, Region};
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::psync_journal::{Journal, OldKey, is_quorate_only};
-use crate::state::regions::documents::op_of;
 use crate::state::table::Record;
 
 impl Psync {
@@ -142,10 +141,21 @@ impl Keyspace {
         }
     }
 
+    /// Makes Redis replicas receive the whole value from the current command, which has stopped at a limit that Redis lacks.
+    pub(crate) fn replicate_whole_value(&mut self) {
+        if let Some(journal) = self.observers.journal.as_deref_mut() {
+            journal.needs_whole_value = true;
+        }
+    }
+
     fn put_touched(&mut self, cause: &mut Cause<'_>) {
+        let dialect = Dialect::of(self.level());
         let Some(journal) = self.observers.journal.as_deref_mut() else { return };
         let (mut touched, rules) = (std::mem::take(&mut journal.touched), &self.settings.rules);
         journal.keeps_values = false;
+        if std::mem::take(&mut journal.needs_whole_value) {
+            cause.translation = Psync::WholeValue;
+        }
         if touched.is_empty() || cause.translation == Psync::Silent || journal.has_overflowed() {
             return;
         }
@@ -169,7 +179,7 @@ impl Keyspace {
             }
             _ => {}
         }
-        let json = JsonLines::default();
+        let json = JsonLines::new(dialect);
         let moved = match cause.args {
             [_, source, ..] if cause.translation == Psync::MoveRange => {
                 let old = touched.get(&(cause.db, (*source).into())).and_then(|before| before.value.as_ref());
@@ -189,8 +199,13 @@ impl Keyspace {
             match record.filter(|record| !is_quorate_only(&record.value)) {
                 Some(record)
                     if let Psync::Json(write) = cause.translation
-                        && !(before.existed && is_empty_document(&record.value))
-                        && key_writer.json(json.of(write, cause.args, key), before) => {}
+                        && key_writer.json(json.of(write, cause.args, key), before, record) => {}
+                Some(record)
+                    if let Psync::Filter(form) = cause.translation
+                        && is_plain =>
+                {
+                    key_writer.filter(form, cause.args, before, &record.value);
+                }
                 Some(record) if key_writer.difference(cause, &moved, before, record, rules) => {}
                 Some(record) => key_writer.whole(record),
                 None if before.existed && !before.was_quorate_only => key_writer.line("DEL", &[]),
@@ -310,22 +325,20 @@ impl KeyWriter<'_> {
         true
     }
 
-    /// The same for a JSON command.
-    fn json(&mut self, line: JsonLine<'_>, before: &OldKey) -> bool {
-        match line.write {
-            _ if before.was_quorate_only => return false,
-            // Redis resolves all paths of JSON.MSET before its first change.
-            JsonWrite::SetMany if line.is_portable() => {
-                line.args[1..].chunks(3).for_each(|triple| self.line("JSON.SET", &triple[1..]));
-            }
-            _ if line.is_portable() => self.journal.line(self.db, line.args),
-            _ => {
-                let Some(changes) = line.changes(before.value.as_ref()) else { return false };
-                for PathChange { names, change } in &changes {
-                    let args = [vec![path_text(&slices(names))], line.operands(change)].concat();
-                    self.line(&op_of(change).name().to_uppercase(), &slices(&args));
-                }
-            }
+    /// Writes the change of a JSON command. Returns false if the whole value must be sent.
+    fn json(&mut self, line: JsonLine<'_>, before: &OldKey, record: &Record) -> bool {
+        let old = before.value.as_ref().and_then(|old| old.as_json().ok());
+        if before.existed && old.is_none() {
+            return false;
+        }
+        let Some(writes) = portable_writes(old, &[line]) else { return false };
+
+        for write in &writes {
+            self.journal.line(self.db, &slices(&write.command(self.key)));
+        }
+        // A server may drop the TTL when it replaces a whole document.
+        if record.expire_at_ms() != 0 && writes.iter().any(|write| write.replaces_root()) {
+            self.line("PEXPIREAT", &[record.expire_at_ms().to_string().as_bytes()]);
         }
         true
     }

@@ -73,7 +73,7 @@ impl KeyEffects<'_> {
             (is_shared || !guess.by_position).then(|| line.evaluate(old)).flatten()
         else {
             self.is_conditional |= is_shared;
-            return !is_shared && self.json_command(line, old, new);
+            return !is_shared && line.is_same_in_version_8(old) && self.json_command(line, old, new);
         };
         let is_guessed = !evaluates_conditions || is_injected(Bug::JsonConditionGuessed);
         let Selection { by_position, by_filter } = if is_guessed { guess } else { evaluated };

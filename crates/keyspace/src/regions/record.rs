@@ -1,6 +1,7 @@
 //! Turns the changes of this region into effects, and adds them to the histories and to the open changeset.
 
 use quorate_data::error::CommandError;
+use quorate_data::types::json::Dialect;
 use smallvec::SmallVec;
 
 use super::charges::{Recorded, is_nested};
@@ -8,6 +9,7 @@ use super::translate::Cause;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::routing::keys_of;
 use crate::command::{Change, Command, Flags, Group, KeyFlags, KeySpec, Merge, Nested, Props, Region};
+use crate::psync::documents::JsonLines;
 use crate::state::key::Key;
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::regions::effect::{Effect, Op};
@@ -56,6 +58,7 @@ impl WriteCtx<'_> {
         element.has_result |= cause.is_conditional || command.keys.iter().any(returns_value);
         regions.recorder.ignores_old_values = cause.translation.follows_from_arguments();
         cause.evaluates_conditions = self.keyspace.level().evaluates_conditions;
+        cause.json = JsonLines::new(Dialect::of(self.keyspace.level()));
         let result = self.check_room_for_values(command, cause.translation).and_then(|()| call(self));
         if result.is_ok() {
             self.keyspace.touch_unchanged(&cause);

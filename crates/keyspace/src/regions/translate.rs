@@ -8,6 +8,7 @@ use quorate_data::encodings::EncodingRules;
 use quorate_data::number::{I64_TEXT_BYTES_MAX, format_f64, increment_by_float, parse_i64};
 use quorate_data::random::Random;
 use quorate_data::small_bytes::SmallBytes;
+use quorate_data::types::json::Dialect;
 use quorate_data::types::list::{End, List};
 use quorate_data::types::sample::sample;
 use quorate_data::types::stream::{Stream, StreamId};
@@ -130,7 +131,7 @@ pub(super) struct Cause<'a> {
     pub(super) db: usize,
     pub(super) args: &'a [&'a [u8]],
     pub(super) random: Random,
-    json: JsonLines<'a>,
+    pub(super) json: JsonLines<'a>,
     /// The length of the JSON texts whose digests its effects carry.
     pub(super) hashed_bytes: Cell<usize>,
 }
@@ -177,7 +178,7 @@ impl<'a> Cause<'a> {
             db,
             args,
             random,
-            json: JsonLines::default(),
+            json: JsonLines::new(Dialect::Version8),
             hashed_bytes: Cell::new(0),
         }
     }

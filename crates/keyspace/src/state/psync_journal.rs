@@ -55,6 +55,8 @@ pub(crate) struct Journal {
     pub(crate) scans: BTreeMap<u64, SnapshotScan>,
     pub(crate) touched: BTreeMap<(usize, Box<[u8]>), OldKey>,
     pub(crate) keeps_values: bool,
+    /// Redis would execute the current command differently, whatever its record says.
+    pub(crate) needs_whole_value: bool,
     pub(crate) events: Vec<JournalEvent>,
     pub(crate) bytes: usize,
     /// A change since the last call of `changes` included something that Redis 7.2 does not have.

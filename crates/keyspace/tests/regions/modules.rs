@@ -322,3 +322,13 @@ fn a_void_cancellation_fails_newer_dependents() {
         assert!(group.run(WEST, "QINFO home:q ID ship").contains("did not complete"), "{void}");
     }
 }
+
+#[test]
+fn a_path_means_the_same_in_every_region() {
+    let mut group = Group::new(2);
+    group.run(EAST, r#"JSON.SET home:j $ {"id":7,"é":[1],"l":[{"s":"a"},{"s":"b"}]}"#);
+    group.run(EAST, r#"JSON.SET home:j $["\u00e9"][0] 2; JSON.DEL home:j $.*[?(@.s!="a"&&@!=2)]"#);
+    assert_eq!(group.merged("JSON.GET home:j $.id"), r#""[7]""#);
+    assert_eq!(group.merged("JSON.GET home:j $.é"), r#""[[2]]""#);
+    assert_eq!(group.merged("JSON.ARRLEN home:j l"), "1");
+}

@@ -77,8 +77,10 @@ impl<'a> Reader<'a> {
                 Attribute::Other(name) => (&name[..], is_json && name.starts_with(b"$")),
             };
             let before = steps.spent();
-            locations
-                .push((identifier, is_path.then(|| Path::parse_within(identifier, &mut steps)).transpose()?));
+            locations.push((
+                identifier,
+                is_path.then(|| Path::parse_indexed(identifier, &mut steps)).transpose()?,
+            ));
             budget.spend(identifier.len() + steps.spent() - before).await;
         }
         Ok(Self { schema, columns, locations, budget, memory: Memory::new(bytes_max) })

@@ -6,11 +6,29 @@ use half::{bf16, f16};
 use super::encoding::{Encoder, little_endian};
 use super::{Document, Kind, Number};
 
+/// What CBOR says about a document beyond its values.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CborSummary {
+    /// The members of all objects, including those with a repeated name.
+    pub members: usize,
+    /// An array of 16-bit or 32-bit floats has a number that needs more digits as a double.
+    pub has_widened_floats: bool,
+}
+
+impl CborSummary {
+    /// `None` if the bytes do not start with a JSON value within the limits.
+    pub fn of(mut bytes: &[u8]) -> Option<Self> {
+        let mut summary = Some(Self::default());
+        take_value(&mut bytes, &mut Encoder::default(), false, &mut summary)?;
+        summary
+    }
+}
+
 impl Document {
     /// `None` if the bytes are not exactly one JSON value within the limits.
     pub fn from_cbor(mut bytes: &[u8]) -> Option<Self> {
         let mut encoder = Encoder::with_capacity(bytes.len());
-        take_value(&mut bytes, &mut encoder, false)?;
+        take_value(&mut bytes, &mut encoder, false, &mut None)?;
         bytes.is_empty().then(|| Self::from_encoded(&encoder.bytes))
     }
 }
@@ -19,7 +37,12 @@ fn take_header(bytes: &mut &[u8]) -> Option<Header> {
     Decoder::from(bytes).pull().ok()
 }
 
-fn take_value(bytes: &mut &[u8], out: &mut Encoder, is_name: bool) -> Option<()> {
+fn take_value(
+    bytes: &mut &[u8],
+    out: &mut Encoder,
+    is_name: bool,
+    summary: &mut Option<CborSummary>,
+) -> Option<()> {
     let header = take_header(bytes)?;
     let value = match header {
         Header::Simple(simple::NULL) => Kind::Null,
@@ -34,18 +57,26 @@ fn take_value(bytes: &mut &[u8], out: &mut Encoder, is_name: bool) -> Option<()>
     };
     out.put_checked(value, is_name)?;
     match header {
-        Header::Array(len) => (0..len?).try_for_each(|_| take_value(bytes, out, false))?,
+        Header::Array(len) => (0..len?).try_for_each(|_| take_value(bytes, out, false, summary))?,
         Header::Map(len) => {
-            (0..len?.checked_mul(2)?).try_for_each(|at| take_value(bytes, out, at % 2 == 0))?
+            (0..len?.checked_mul(2)?).try_for_each(|at| take_value(bytes, out, at % 2 == 0, summary))?;
+            if let Some(summary) = summary {
+                summary.members += len?;
+            }
         }
-        Header::Tag(tag) => take_numbers(bytes, out, tag)?,
+        Header::Tag(tag) => take_numbers(bytes, out, tag, summary)?,
         _ => return Some(()),
     }
     out.close();
     Some(())
 }
 
-fn take_numbers(bytes: &mut &[u8], out: &mut Encoder, tag: u64) -> Option<()> {
+fn take_numbers(
+    bytes: &mut &[u8],
+    out: &mut Encoder,
+    tag: u64,
+    summary: &mut Option<CborSummary>,
+) -> Option<()> {
     let (width, decode): (usize, fn(u64) -> Number) = match tag {
         64 | 69..=71 => (1 << (tag & 3), Number::from),
         72 => (1, |word| Number::Signed((word as i8).into())),
@@ -59,8 +90,13 @@ fn take_numbers(bytes: &mut &[u8], out: &mut Encoder, tag: u64) -> Option<()> {
         _ => return None,
     };
     let Header::Bytes(len) = take_header(bytes)? else { return None };
-    bytes
-        .split_off(..len.filter(|len| len.is_multiple_of(width))?)?
-        .chunks(width)
-        .try_for_each(|number| out.put_checked(Kind::Number(decode(little_endian(number))), false))
+    let packed = bytes.split_off(..len.filter(|len| len.is_multiple_of(width))?)?;
+    let mut numbers = packed.chunks(width).map(|number| decode(little_endian(number)));
+
+    if let Some(summary) = summary.as_mut().filter(|_| width < size_of::<f64>()) {
+        let is_widened =
+            |number| matches!(number, Number::Float(x) if (x as f32).to_string() != x.to_string());
+        summary.has_widened_floats |= numbers.clone().any(is_widened);
+    }
+    numbers.try_for_each(|number| out.put_checked(Kind::Number(number), false))
 }

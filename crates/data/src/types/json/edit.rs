@@ -8,6 +8,7 @@ use smallvec::{SmallVec, smallvec};
 use super::changes::ChangeLog;
 use super::encoding::{self, Encoder, HEADER_BYTES, encode};
 use super::path::{CHANGE_STEPS, Location, Selector};
+use super::portable::{Place, PortableLog, PortableWrite};
 use super::{
     Change, DEPTH_MAX, DOCUMENT_BYTES_MAX, Document, Kind, Node, Number, Path, PathChange, Result, Steps,
     TOO_DEEP, TOO_LARGE,
@@ -93,18 +94,30 @@ pub struct Editor {
     document: Option<Document>,
     is_changed: bool,
     log: Option<ChangeLog>,
+    portable: Option<PortableLog>,
     selection: Selection,
 }
 
 impl Editor {
     /// Starts from the value of a key, or from a missing key.
     pub fn new(document: Option<&Document>) -> Self {
-        Self { document: document.cloned(), is_changed: false, log: None, selection: Selection::default() }
+        Self {
+            document: document.cloned(),
+            is_changed: false,
+            log: None,
+            portable: None,
+            selection: Selection::default(),
+        }
     }
 
     /// Like [`Self::new`], for [`Self::into_changes`].
     pub fn recording(document: Option<&Document>) -> Self {
         Self { log: Some(ChangeLog::default()), ..Self::new(document) }
+    }
+
+    /// Like [`Self::new`], for [`Self::into_portable`].
+    pub fn recording_portable(document: Option<&Document>) -> Self {
+        Self { portable: Some(PortableLog::new(document)), ..Self::new(document) }
     }
 
     /// Whether anything was written, even an equal value.
@@ -125,6 +138,11 @@ impl Editor {
     /// What the writes have done, or `None` if that is too much to list.
     pub fn into_changes(self) -> Option<Vec<PathChange>> {
         self.log?.finish()
+    }
+
+    /// The commands that repeat the writes on another server, or `None` if it needs the whole document.
+    pub fn into_portable(self) -> Option<Vec<PortableWrite>> {
+        self.portable?.finish()
     }
 
     /// Runs a write, and returns its results for the distinct matches, in their order.
@@ -196,6 +214,9 @@ impl Editor {
             self.is_changed = true;
             return self.merge(location, patch.root(), steps).map(|()| Written::Done);
         }
+        if let Some(portable) = self.portable.take() {
+            return self.run_portable(portable, location, write, steps);
+        }
         let Some(log) = self.log.take() else { return self.run(location, write, steps) };
         let names = ChangeLog::names(self.at(&[]), location);
         let was_changed = std::mem::take(&mut self.is_changed);
@@ -210,6 +231,27 @@ impl Editor {
             log.with(names, change)
         } else {
             Some(log)
+        };
+        self.is_changed |= was_changed;
+        Ok(written)
+    }
+
+    /// Runs a write at one match, and adds it to `log`.
+    fn run_portable(
+        &mut self,
+        log: PortableLog,
+        location: &[u32],
+        write: &Write,
+        steps: &mut Steps,
+    ) -> Result<Written> {
+        let place = Place::new(self.at(&[]), location);
+        let was_changed = std::mem::take(&mut self.is_changed);
+        let written = self.run(location, write, steps)?;
+
+        self.portable = match &self.document {
+            Some(new) if self.is_changed => log.with(place, location, (write, &written), new.root()),
+            Some(_) => Some(log),
+            None => None,
         };
         self.is_changed |= was_changed;
         Ok(written)

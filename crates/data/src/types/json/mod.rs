@@ -11,6 +11,7 @@
 //! | `parse`, `text`, `cbor`, `snapshot` | from and to JSON text, from Redis's CBOR, and from and to snapshots |
 //! | `path` | JSONPath and legacy paths |
 //! | `edit`, `changes` | the writes, and their description for other regions |
+//! | `portable` | their description for Redis replicas |
 
 mod cbor;
 mod changes;
@@ -22,18 +23,21 @@ mod node;
 mod number;
 mod parse;
 mod path;
+mod portable;
 mod sequence;
 mod snapshot;
 #[cfg(test)]
 mod tests;
 mod text;
 
+pub use cbor::CborSummary;
 pub use changes::{Change, PathChange};
 pub use document::Document;
 pub use edit::{Condition, Editor, NO_SUCH_KEY, Selection, Write, Written};
 pub use node::{Equality, Kind, Node};
 pub use number::Number;
-pub use path::{Path, Steps, is_simple_path, path_text};
+pub use path::{Dialect, Path, Steps, is_simple_path, path_text};
+pub use portable::PortableWrite;
 pub use text::{Format, TextWriter};
 
 use crate::error::CommandError;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use quorate_data::error::CommandError;
 use quorate_data::index_definition::Definition;
+use quorate_data::types::json::Dialect;
 use quorate_inject::{Bug, is_injected};
 
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
@@ -21,11 +22,13 @@ const CHANGE_STEPS: usize = 2_000_000;
 
 /// `FT.CREATE index [option ...] SCHEMA field ...`
 pub(crate) fn create(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
+    let dialect = Dialect::of(ctx.keyspace.level());
     change(ctx, reply, |request, catalog| {
         if catalog.resolve(request.db, request.args[1]).is_some() {
             return Err(CommandError::fixed("Index already exists"));
         }
         let definition = Definition::parse(&request.args[1..])?;
+        definition.check_paths(dialect, 0)?;
         request.check_access(&definition)?;
         catalog.set(request.db, definition)
     })
@@ -33,8 +36,12 @@ pub(crate) fn create(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 
 /// `FT.ALTER index SCHEMA ADD field ...`
 pub(crate) fn alter(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
+    let dialect = Dialect::of(ctx.keyspace.level());
     change(ctx, reply, |request, catalog| {
-        catalog.set(request.db, request.index(1)?.altered(&request.args[2..])?)
+        let old = request.index(1)?;
+        let altered = old.altered(&request.args[2..])?;
+        altered.check_paths(dialect, old.fields.len())?;
+        catalog.set(request.db, altered)
     })
 }
 

@@ -38,20 +38,26 @@ impl Effects {
     /// The commands that it runs have their own effects, or every cluster makes its changes by itself.
     pub(crate) const IMPLICIT: Self = Self::VALUE.lost(Repeat::Implicit).merge(Merge::Indirect);
     pub(crate) const SERVER_STATE: Self = Self::VALUE.change(Change::ServerState);
-    pub(crate) const BLOOM_RESERVE: Self = Self::verbatim(Region::BloomReserve).merge(Merge::Combines);
-    pub(crate) const BLOOM_ADD: Self = Self::new(Psync::Verbatim, Region::BloomAdd, Repeat::BloomItems)
-        .merge(Merge::Combines)
-        .change(Change::Accumulate);
-    pub(crate) const BLOOM_INSERT: Self = Self::BLOOM_ADD.region(Region::BloomInsert);
+    pub(crate) const BLOOM_RESERVE: Self =
+        Self::verbatim(Region::BloomReserve).psync(Psync::Filter(FilterForm::Reserve)).merge(Merge::Combines);
+    pub(crate) const BLOOM_ADD: Self =
+        Self::new(Psync::Filter(FilterForm::Add), Region::BloomAdd, Repeat::BloomItems)
+            .merge(Merge::Combines)
+            .change(Change::Accumulate);
+    pub(crate) const BLOOM_INSERT: Self =
+        Self::BLOOM_ADD.psync(Psync::Filter(FilterForm::Insert)).region(Region::BloomInsert);
     pub(crate) const BLOOM_LOAD: Self = Self::filter(Psync::Verbatim, FilterWrite::Load);
-    /// Redis may move other fingerprints to make room for an item.
-    pub(crate) const CUCKOO: Self = Self::new(Psync::WholeValue, Region::Command, Repeat::Verbatim);
+    pub(crate) const CUCKOO: Self =
+        Self::new(Psync::Filter(FilterForm::Add), Region::Command, Repeat::Verbatim);
+    pub(crate) const CUCKOO_RESERVE: Self = Self::CUCKOO.psync(Psync::Filter(FilterForm::Reserve));
+    pub(crate) const CUCKOO_COMPACT: Self = Self::CUCKOO.psync(Psync::Filter(FilterForm::Compact));
     pub(crate) const CUCKOO_LOAD: Self = Self::BLOOM_LOAD;
     pub(crate) const CUCKOO_INSERT: Self =
-        Self::filter(Psync::WholeValue, FilterWrite::Insert { skips_known: false });
+        Self::filter(Psync::Filter(FilterForm::Insert), FilterWrite::Insert { skips_known: false });
     pub(crate) const CUCKOO_INSERT_NEW: Self =
-        Self::filter(Psync::WholeValue, FilterWrite::Insert { skips_known: true });
-    pub(crate) const CUCKOO_DELETE: Self = Self::filter(Psync::WholeValue, FilterWrite::Delete);
+        Self::filter(Psync::Filter(FilterForm::Insert), FilterWrite::Insert { skips_known: true });
+    pub(crate) const CUCKOO_DELETE: Self =
+        Self::filter(Psync::Filter(FilterForm::Compact), FilterWrite::Delete);
 
     pub(crate) const fn new(psync: Psync, region: Region, lost: Repeat) -> Self {
         let (split, change, ends, options) = (Split::Values, Change::Other, Ends::Back, Options::None);
@@ -136,6 +142,19 @@ pub(crate) enum FilterWrite {
     Delete,
 }
 
+/// The form of a write of a filter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FilterForm {
+    /// It has only settings.
+    Reserve,
+    /// It has only items.
+    Add,
+    /// It has settings, the keyword ITEMS, and items.
+    Insert,
+    /// It has no settings, and may compact the filter.
+    Compact,
+}
+
 /// How a write is sent to a Redis replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Psync {
@@ -163,7 +182,9 @@ pub(crate) enum Psync {
     Silent,
     /// The new values are sent.
     WholeValue,
-    /// Sent verbatim unless Redis might execute it differently. Then its changes are sent.
+    /// Sent without its settings. A new filter is first reserved with all of them.
+    Filter(FilterForm),
+    /// Its changes are sent, each with a resolved path.
     Json(JsonWrite),
 }
 

@@ -30,7 +30,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(L) in the number of sub-filters")
         .summary("Adds an item to a cuckoo filter that does not contain it.")
         .arguments(&[key("key", 0), arg("item", "string")]),
-    write(CUCKOO, "cf.compact", 2, flags!(WRITE), Effects::CUCKOO, Cost::METERED, cuckoo::compact)
+    write(CUCKOO, "cf.compact", 2, flags!(WRITE), Effects::CUCKOO_COMPACT, Cost::METERED, cuckoo::compact)
         .level(8)
         .keys(&[range(1, 0, 1, key_flags!(RW UPDATE))])
         .props(props!(HEAVY NEEDS_HOME))
@@ -122,21 +122,29 @@ pub(super) static COMMANDS: &[Command] = &[
         .complexity("O(N * L) for N items and L sub-filters")
         .summary("Tests whether a cuckoo filter may contain each of several items.")
         .arguments(&[key("key", 0), arg("item", "string").multiple()]),
-    write(CUCKOO, "cf.reserve", -3, flags!(WRITE DENYOOM), Effects::CUCKOO, Cost::METERED, cuckoo::reserve)
-        .level(8)
-        .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
-        .props(props!(HEAVY STORES_MUCH NEEDS_HOME))
-        .since("8.0.0")
-        .complexity("O(N) in the size of the filter")
-        .summary("Creates an empty cuckoo filter.")
-        .arguments(&[
-            key("key", 0),
-            arg("capacity", "integer"),
-            arg("bucketsize", "integer").after("BUCKETSIZE").optional(),
-            arg("maxiterations", "integer").after("MAXITERATIONS").optional(),
-            arg("expansion", "integer").after("EXPANSION").optional(),
-        ])
-        .note("A filter has at most 512 MiB. An unknown option is an error."),
+    write(
+        CUCKOO,
+        "cf.reserve",
+        -3,
+        flags!(WRITE DENYOOM),
+        Effects::CUCKOO_RESERVE,
+        Cost::METERED,
+        cuckoo::reserve,
+    )
+    .level(8)
+    .keys(&[range(1, 0, 1, key_flags!(RW INSERT))])
+    .props(props!(HEAVY STORES_MUCH NEEDS_HOME))
+    .since("8.0.0")
+    .complexity("O(N) in the size of the filter")
+    .summary("Creates an empty cuckoo filter.")
+    .arguments(&[
+        key("key", 0),
+        arg("capacity", "integer"),
+        arg("bucketsize", "integer").after("BUCKETSIZE").optional(),
+        arg("maxiterations", "integer").after("MAXITERATIONS").optional(),
+        arg("expansion", "integer").after("EXPANSION").optional(),
+    ])
+    .note("A filter has at most 512 MiB. An unknown option is an error."),
     read(CUCKOO, "cf.scandump", 3, flags!(READONLY), Cost::REPLY, cuckoo::scandump)
         .level(8)
         .keys(&[range(1, 0, 1, key_flags!(RO ACCESS))])

@@ -129,7 +129,7 @@ pub(crate) fn del(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if let Some(slot) = slot {
         filters::change(ctx, "cf.del", |filter: &mut Cuckoo| filter.delete(slot, &mut budget));
     }
-    reply.set_work(budget.spent());
+    end_compaction(ctx, reply, &budget);
     reply.boolean(slot.is_some());
     Ok(())
 }
@@ -140,9 +140,17 @@ pub(crate) fn compact(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
     if compacted.compact(&mut budget) {
         filters::change(ctx, "cf.compact", |filter| *filter = compacted);
     }
-    reply.set_work(budget.spent());
+    end_compaction(ctx, reply, &budget);
     reply.ok();
     Ok(())
+}
+
+/// Reports the work of a command that may have compacted a filter. Redis would not have stopped at the limit.
+fn end_compaction(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, budget: &Budget) {
+    reply.set_work(budget.spent());
+    if budget.check_work().is_err() {
+        ctx.keyspace.replicate_whole_value();
+    }
 }
 
 pub(crate) fn exists(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {

@@ -109,10 +109,10 @@ impl<'d, F: FnMut(Node<'d>, &Location) -> usize> Search<'d, '_, F> {
                 self.steps.member(node, name)?.map_or(Ok(()), |child| self.enter(child, rest))
             }
             Selector::Wildcard => node.children().try_for_each(|child| self.enter(child, rest)),
-            Selector::Filter(ref filter) if node.is_scalar() => {
+            Selector::Filter { ref filter, tests_scalar: true } if node.is_scalar() => {
                 if filter.holds(self.root, node, self.steps)? { self.visit(node, rest) } else { Ok(()) }
             }
-            Selector::Filter(ref filter) => node.children().try_for_each(|child| {
+            Selector::Filter { ref filter, .. } => node.children().try_for_each(|child| {
                 if filter.holds(self.root, child.1, self.steps)? { self.enter(child, rest) } else { Ok(()) }
             }),
             _ if !node.is_array() => Ok(()),

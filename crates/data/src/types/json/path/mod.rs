@@ -1,5 +1,6 @@
 //! JSONPath in Redis's dialect, and legacy paths. `parse` has the grammar, `evaluate` finds the matches, and `steps` limits the work.
 
+mod escapes;
 mod evaluate;
 mod parse;
 mod pattern;
@@ -13,9 +14,26 @@ use self::pattern::Pattern;
 pub(super) use self::steps::CHANGE_STEPS;
 pub use self::steps::Steps;
 use super::Document;
+use crate::level::Behaviour;
 
 /// The positions of the items that lead from the root to a value.
 pub(super) type Location = SmallVec<[u32; 4]>;
+
+/// The rules for paths that have changed with the cluster version.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dialect {
+    /// A backslash escapes only a quote or a backslash, and a filter tests a scalar itself.
+    Version8,
+    /// Strings have the escapes of RFC 9535, and a filter tests only members and elements.
+    Rfc9535,
+}
+
+impl Dialect {
+    /// The dialect of a cluster version.
+    pub fn of(level: &Behaviour) -> Self {
+        if level.follows_rfc_9535 { Self::Rfc9535 } else { Self::Version8 }
+    }
+}
 
 /// A parsed path.
 pub struct Path<'a> {
@@ -34,7 +52,7 @@ pub(super) enum Selector<'a> {
     Index(i64),
     Slice { start: i64, end: i64, step: usize },
     Wildcard,
-    Filter(Box<Filter<'a>>),
+    Filter { filter: Box<Filter<'a>>, tests_scalar: bool },
 }
 
 pub(super) enum Filter<'a> {
@@ -80,7 +98,7 @@ impl<'a> Path<'a> {
     /// Whether its matches have passed a filter.
     pub(super) fn has_filter(&self) -> bool {
         let mut selectors = self.segments.iter().flat_map(|segment| &segment.selectors);
-        selectors.any(|selector| matches!(selector, Selector::Filter(_)))
+        selectors.any(|selector| matches!(selector, Selector::Filter { .. }))
     }
 
     /// The last selector, if the path consists of single names and indexes.

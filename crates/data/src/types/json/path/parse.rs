@@ -15,7 +15,7 @@ use std::borrow::Cow;
 use smallvec::smallvec;
 
 use super::super::{Document, Kind, Result};
-use super::{Comparison, Filter, Operand, Path, Pattern, Segment, Selector, Start, Steps};
+use super::{Comparison, Dialect, Filter, Operand, Path, Pattern, Segment, Selector, Start, Steps, escapes};
 use crate::error::CommandError;
 
 /// The most selectors and operands of a path.
@@ -28,15 +28,22 @@ const NESTED_TESTS_MAX: usize = 64;
 const NESTED_FILTERS_MAX: usize = 4;
 
 impl<'a> Path<'a> {
-    /// Parses a path with a budget of its own.
+    /// Parses a path in the newest dialect, with a budget of its own.
     pub fn parse(text: &'a [u8]) -> Result<Self> {
-        Self::parse_within(text, &mut Steps::default())
+        Self::parse_within(text, Dialect::Rfc9535, &mut Steps::default())
+    }
+
+    /// Parses a path of a search index. A definition from cluster version 8 may have an escape that RFC 9535 lacks, and keeps its meaning.
+    pub fn parse_indexed(text: &'a [u8], steps: &mut Steps) -> Result<Self> {
+        Self::parse_within(text, Dialect::Rfc9535, steps)
+            .or_else(|_| Self::parse_within(text, Dialect::Version8, steps))
     }
 
     /// Parses one of the paths of a command.
-    pub fn parse_within(text: &'a [u8], steps: &mut Steps) -> Result<Self> {
+    pub fn parse_within(text: &'a [u8], dialect: Dialect, steps: &mut Steps) -> Result<Self> {
         let is_legacy = !matches!(text, [b'$'] | [b'$', b'.' | b'[' | b' ', ..]);
-        let mut parser = Parser { text, at: usize::from(!is_legacy), terms: 0, tests: 0, filters: 0, steps };
+        let mut parser =
+            Parser { text, dialect, at: usize::from(!is_legacy), terms: 0, tests: 0, filters: 0, steps };
         if let Err(error) = str::from_utf8(text) {
             parser.at = error.valid_up_to();
             return parser.fail("it is not UTF-8");
@@ -51,6 +58,7 @@ impl<'a> Path<'a> {
 
 struct Parser<'a, 's> {
     text: &'a [u8],
+    dialect: Dialect,
     at: usize,
     terms: usize,
     /// The current nesting.
@@ -142,7 +150,7 @@ impl<'a> Parser<'a, '_> {
 
     fn selector(&mut self) -> Result<Selector<'a>> {
         self.count_term()?;
-        if let Some(name) = self.string()? {
+        if let Some(name) = self.string(self.dialect)? {
             return Ok(Selector::Name(name));
         } else if self.accept("*") {
             return Ok(Selector::Wildcard);
@@ -153,7 +161,8 @@ impl<'a> Parser<'a, '_> {
             self.filters += 1;
             let filter = self.any()?;
             self.filters -= 1;
-            return Ok(Selector::Filter(Box::new(filter)));
+            let tests_scalar = self.dialect == Dialect::Version8;
+            return Ok(Selector::Filter { filter: Box::new(filter), tests_scalar });
         }
         let start = self.integer()?;
         if !self.accept(":") {
@@ -180,8 +189,8 @@ impl<'a> Parser<'a, '_> {
         }
     }
 
-    /// A backslash escapes a quote or a backslash. Before anything else it stays, which regular expressions need.
-    fn string(&mut self) -> Result<Option<Cow<'a, [u8]>>> {
+    /// Reads a quoted string, if one comes next, with the escapes of `dialect`.
+    fn string(&mut self, dialect: Dialect) -> Result<Option<Cow<'a, [u8]>>> {
         let Some(quote @ (b'"' | b'\'')) = self.peek() else { return Ok(None) };
         self.at += 1;
         let mut string = Cow::from(self.take_while(|byte| byte != quote && byte != b'\\'));
@@ -189,6 +198,14 @@ impl<'a> Parser<'a, '_> {
             let (byte, len) = match self.text[self.at..] {
                 [] => return self.fail("a string has no closing quote"),
                 [b'\\', byte @ (b'\\' | b'"' | b'\''), ..] => (byte, 2),
+                [b'\\', _, ..] if dialect == Dialect::Rfc9535 => {
+                    let Some((character, len)) = escapes::decode(&self.text[self.at..]) else {
+                        return self.fail("a string has an invalid escape");
+                    };
+                    self.at += len;
+                    string.to_mut().extend(character.encode_utf8(&mut [0; 4]).as_bytes());
+                    continue;
+                }
                 [byte, ..] => (byte, 1),
             };
             self.at += len;
@@ -234,7 +251,7 @@ impl<'a> Parser<'a, '_> {
     }
 
     fn comparison(&mut self) -> Result<Filter<'a>> {
-        let left = self.operand()?;
+        let left = self.operand(self.dialect)?;
         let Some(operator) =
             ["==", "!=", "<=", ">=", "<", ">", "=~"].into_iter().find(|token| self.accept(token))
         else {
@@ -244,7 +261,8 @@ impl<'a> Parser<'a, '_> {
                 Ok(Filter::Exists(left))
             };
         };
-        let right = self.operand()?;
+        // A regular expression decodes its own escapes. It has more of them, and `\b` is a word boundary there.
+        let right = self.operand(if operator == "=~" { Dialect::Version8 } else { self.dialect })?;
         Ok(match operator {
             "==" => Filter::Compare(left, Comparison::Equal, right),
             "!=" => Filter::Not(Box::new(Filter::Compare(left, Comparison::Equal, right))),
@@ -264,14 +282,15 @@ impl<'a> Parser<'a, '_> {
         })
     }
 
-    fn operand(&mut self) -> Result<Operand<'a>> {
+    /// `dialect` applies to a string literal.
+    fn operand(&mut self, dialect: Dialect) -> Result<Operand<'a>> {
         self.count_term()?;
         for (token, start) in [("$", Start::Root), ("@", Start::Current)] {
             if self.accept(token) {
                 return Ok(Operand { start, segments: self.segments(false)? });
             }
         }
-        let literal = match self.string()? {
+        let literal = match self.string(dialect)? {
             Some(text) => Document::of(Kind::String(&text)),
             None => {
                 let word = self.take_while(|byte| byte.is_ascii_alphanumeric() || b"+-.".contains(&byte));

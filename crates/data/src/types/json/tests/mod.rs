@@ -166,3 +166,22 @@ fn cbor_has_typed_arrays_and_nothing_beyond_json() {
         assert_eq!(Document::from_cbor(bytes), None);
     }
 }
+
+#[test]
+fn cbor_shows_repeated_names_and_floats_that_gain_digits() {
+    let summary = |bytes: &[u8]| CborSummary::of(bytes).map(|all| (all.members, all.has_widened_floats));
+    assert_eq!(summary(b"\xa2\x61k\x01\x61k\xa1\x61k\x02"), Some((3, false)));
+    assert_eq!(summary(&[b"\xd8\x55\x44", &0.5_f32.to_le_bytes()[..]].concat()), Some((0, false)));
+    assert_eq!(summary(&[b"\xd8\x55\x44", &0.1_f32.to_le_bytes()[..]].concat()), Some((0, true)));
+}
+
+#[test]
+fn an_index_keeps_the_meaning_of_an_escape_that_rfc_9535_lacks() {
+    let document = parse(r#"{"é":1,"a\\d":2}"#);
+    for (text, expected) in [(r#"$["\u00e9"]"#, "1"), (r#"$["a\d"]"#, "2")] {
+        let steps = &mut Steps::default();
+        let found =
+            Path::parse_indexed(text.as_bytes(), steps).unwrap().find(document.root(), steps).unwrap();
+        assert_eq!(found[0].to_document(), parse(expected));
+    }
+}

@@ -171,9 +171,6 @@ impl Selector {
                 is_above(child) || child.position(name).is_some_and(|member| !is_above(child.at(&[member])))
             }
         };
-        if matches!((self, value), (Self::Filter(..), Integer(_))) && is_selected(0, value) {
-            return vec![here.into()];
-        }
         (0..children.len())
             .filter(|at| is_selected(*at, children[*at]))
             .map(|at| [here, &[at]].concat())

@@ -7,7 +7,7 @@ use quorate_data::error::CommandError;
 use quorate_data::number::parse_i64;
 use quorate_data::types::json::{Number, Steps};
 
-pub(crate) use self::writes::path_changes;
+pub(crate) use self::writes::repeat;
 use crate::command::estimates::PATH_STEP_BYTES;
 use crate::command::reply::Reply;
 use crate::state::request_limits::Limits;

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use quorate_data::error::CommandError;
 use quorate_data::types::json::{
-    Document, Equality, Format, Kind, NO_SUCH_KEY, Node, Path, Steps, TextWriter,
+    Dialect, Document, Equality, Format, Kind, NO_SUCH_KEY, Node, Path, Steps, TextWriter,
 };
 use quorate_data::types::string::STRING_BYTES_MAX;
 use smallvec::SmallVec;
@@ -47,8 +47,10 @@ fn put_text(out: &mut TextWriter<'_>, matches: &[Node<'_>], is_legacy: bool) -> 
 /// `JSON.GET key [INDENT text] [NEWLINE text] [SPACE text] [path ...]`
 pub(crate) fn get(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>, steps: &mut Steps) -> Outcome {
     let (format, texts) = parse_get(&ctx.args[2..])?;
-    let paths: SmallVec<[_; 1]> =
-        texts.iter().map(|text| Path::parse_within(text, steps)).collect::<Outcome<_>>()?;
+    let paths: SmallVec<[_; 1]> = texts
+        .iter()
+        .map(|text| Path::parse_within(text, Dialect::of(ctx.keyspace.level()), steps))
+        .collect::<Outcome<_>>()?;
     let Some(document) = ctx.get_json(ctx.arg(1))? else {
         reply.null();
         return Ok(());
@@ -100,7 +102,7 @@ fn parse_get<'a>(args: &[&'a [u8]]) -> Outcome<(Format<'a>, PathTexts<'a>)> {
 /// `JSON.MGET key [key ...] path`
 pub(crate) fn mget(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>, steps: &mut Steps) -> Outcome {
     let keys = &ctx.args[1..ctx.args.len() - 1];
-    let path = Path::parse_within(ctx.arg(keys.len() + 1), steps)?;
+    let path = Path::parse_within(ctx.arg(keys.len() + 1), Dialect::of(ctx.keyspace.level()), steps)?;
     // An error must not hide a key from the routing of a cross-shard read, so all are looked up first.
     let documents = Vec::from_iter(keys.iter().map(|key| ctx.get_json(key).ok().flatten()));
     reply.array(keys.len());
@@ -136,7 +138,11 @@ impl<'d, 's> Selection<'d, 's> {
         if args.len() > 2 {
             return Err(CommandError::SYNTAX);
         }
-        let path = Path::parse_within(args.get(1).unwrap_or(&LEGACY_ROOT), steps)?;
+        let path = Path::parse_within(
+            args.get(1).unwrap_or(&LEGACY_ROOT),
+            Dialect::of(ctx.keyspace.level()),
+            steps,
+        )?;
         let is_legacy = path.is_legacy();
         let matches =
             ctx.get_json(args[0])?.map(|document| find(document, &path, is_legacy, steps)).transpose()?;

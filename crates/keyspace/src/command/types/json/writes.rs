@@ -3,9 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_data::error::CommandError;
-use quorate_data::types::json::{
-    Condition, Document, Editor, Kind, Path, PathChange, Selection, Steps, Write, Written,
-};
+use quorate_data::types::json::{Condition, Dialect, Document, Editor, Kind, Path, Steps, Write, Written};
 
 use super::{LEGACY_ROOT, NO_SUCH_PATH, Outcome, integer, put_number, refuse_unsupported};
 use crate::command::JsonWrite;
@@ -39,13 +37,18 @@ handlers! {
 }
 
 /// Parses the arguments after the key.
-fn parse<'a>(command: JsonWrite, args: &[&'a [u8]], steps: &mut Steps) -> Outcome<(Path<'a>, Write)> {
+fn parse<'a>(
+    command: JsonWrite,
+    args: &[&'a [u8]],
+    dialect: Dialect,
+    steps: &mut Steps,
+) -> Outcome<(Path<'a>, Write)> {
     let (path, rest) = match args {
         [_] if command == JsonWrite::AppendText => (LEGACY_ROOT, args),
         [path, rest @ ..] => (*path, rest),
         [] => (LEGACY_ROOT, args),
     };
-    let path = Path::parse_within(path, steps)?;
+    let path = Path::parse_within(path, dialect, steps)?;
     let number = |text| match Document::parse(text)?.root().kind() {
         Kind::Number(number) => Ok(number),
         _ => Err(CommandError::fixed("ERR the value is not a JSON number")),
@@ -98,7 +101,7 @@ fn execute(
 ) -> Outcome {
     let key = ctx.arg(1);
     let mut editor = Editor::new(ctx.get_json(key)?);
-    let (path, write) = parse(command, &ctx.args[2..], steps)?;
+    let (path, write) = parse(command, &ctx.args[2..], Dialect::of(ctx.keyspace.level()), steps)?;
     let results = editor.write(&path, &write, steps)?;
     put_results(reply, &write, &results, path.is_legacy())?;
     store(ctx, key, editor, event);
@@ -132,7 +135,7 @@ pub(crate) fn mset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, steps: &mut St
     let editors = triples.iter().map(|[key, ..]| Ok((*key, Editor::new(ctx.get_json(key)?))));
     let mut editors = editors.collect::<Outcome<BTreeMap<_, _>>>()?;
     for [key, args @ ..] in triples {
-        let (path, write) = parse(JsonWrite::SetMany, args, steps)?;
+        let (path, write) = parse(JsonWrite::SetMany, args, Dialect::of(ctx.keyspace.level()), steps)?;
         if editors.get_mut(key).expect("each key has an editor").write(&path, &write, steps)?.is_empty() {
             return Err(NO_SUCH_PATH);
         }
@@ -144,21 +147,20 @@ pub(crate) fn mset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, steps: &mut St
     Ok(())
 }
 
-/// What a successful command has done to one of its keys. `None` if that is too much to list.
-pub(crate) fn path_changes(
+/// Repeats a command that has only one key in an editor.
+pub(crate) fn repeat(
     command: JsonWrite,
     args: &[&[u8]],
-    key: &[u8],
-    old: Option<&Document>,
-) -> Option<(Vec<PathChange>, Selection)> {
-    let (mut editor, steps) = (Editor::recording(old), &mut Steps::unlimited());
+    dialect: Dialect,
+    editor: &mut Editor,
+    steps: &mut Steps,
+) -> Outcome {
     let width = if command == JsonWrite::SetMany { 3 } else { args.len() };
-    for part in args[1..].chunks(width).filter(|part| part[0] == key) {
-        let (path, write) = parse(command, &part[1..], steps).ok()?;
-        editor.write(&path, &write, steps).ok()?;
+    for part in args[1..].chunks(width) {
+        let (path, write) = parse(command, &part[1..], dialect, steps)?;
+        editor.write(&path, &write, steps)?;
     }
-    let selection = editor.selection();
-    Some((editor.into_changes()?, selection))
+    Ok(())
 }
 
 /// A legacy path gets the result of the last match to which the write applies.
