@@ -251,7 +251,7 @@ def test_a_flushed_slot_of_valkey_is_removed(beside, node):
     assert sorted(node.call("KEYS", "*")) == [b"b", b"done", b"quorate:import"]
 
 
-def test_a_skipped_command_leaves_no_old_value(beside, node):
+def test_the_cut_over_copies_the_key_of_a_failed_command(beside, node):
     source = beside.redis("valkey")
     live = ["import", f"redis://{addr(source)}", "--into", addr(node)]
     send(source, ["GEOADD places 1 1 a", "ZADD inside 1 old", ["FUNCTION", "LOAD", LIBRARY]])
@@ -259,9 +259,10 @@ def test_a_skipped_command_leaves_no_old_value(beside, node):
     importer.wait_says("following")
     send(source, ["GEOSEARCHSTORE inside places BYPOLYGON 3 0 0 3 0 0 3", "RENAME inside renamed", "SET later 1"])
     assert importer.process.wait(60) == 1 and 'GEOSEARCHSTORE BYPOLYGON, such as key "inside"' in importer.log()
-    output = quorate(*live, "--skip-unsupported", "--cut-over", ends_with=1)
-    assert "resuming at offset" in output and "RENAME where it fails" in output and '"renamed": only in A' in output
-    assert sorted(node.call("KEYS", "*")) == [b"later", b"places", b"quorate:import"]
+    output = quorate(*live, "--skip-unsupported", "--cut-over", "--samples", 1)
+    assert "resuming at offset" in output and "RENAME where it fails" in output and "corrected 1 keys" in output
+    assert sorted(node.call("KEYS", "*")) == [b"later", b"places", b"renamed"]
+    assert node.call("ZRANGE", "renamed", 0, -1) == [b"a"]
 
 
 @pytest.mark.slow_elections

@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import re
 import socketserver
 import string
 import struct
@@ -71,15 +72,21 @@ def serialized(reply):
     return b"$-1\r\n" if reply is None else ({int: ":", str: "+", ErrorReply: "-"}[type(reply)] + f"{reply}\r\n").encode()
 
 
+def warned(output):
+    """The keys that an import has warned of."""
+    return set(re.findall(r'WARNING: key "(.*?)" may differ', output))
+
+
 class Primary(socketserver.ThreadingTCPServer):
     """Replicates a given RDB file and stream. A node answers the reads, so a test decides what the commands did on the source."""
 
     daemon_threads = True
     ID = "a" * 40
 
-    def __init__(self, node, file, commands):
+    def __init__(self, node, file, commands, dumps=None):
         super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
         self.node, self.file, self.commands = node, file.read_bytes(), commands
+        self.dumps = dumps or {}
         self.url = f"redis://127.0.0.1:{self.server_address[1]}"
         threading.Thread(target=self.serve_forever, args=[0.05], daemon=True).start()
 
@@ -104,6 +111,8 @@ class Primary(socketserver.ThreadingTCPServer):
             return ErrorReply("ERR unknown command")
         if line[0] == b"INFO" and line[1:] != [b"keyspace"]:
             return f"role:master\r\nmaster_replid:{self.ID}\r\nmaster_repl_offset:{len(self.commands)}\r\n".encode()
+        if line[0] == b"DUMP" and line[1] in self.dumps:
+            return self.dumps[line[1]]
         return backend.pipeline([line])[0]
 
 
@@ -139,15 +148,14 @@ def test_an_aof_gives_the_values_of_redis_or_says_that_it_cannot(node, tmp_path)
     send(node, [["BF.MADD", "b", *range(300)], ["CF.INSERT", "c", "ITEMS", *range(300)]])
     dumps, bloom, cuckoo, file = send(node, ["DUMP b", "DUMP c"]), chunks(node, "BF", "b"), chunks(node, "CF", "c"), tmp_path / "a.aof"
     merges = ['JSON.MERGE d $ {"a":null,"b":1}', 'JSON.MERGE d $.c {"n":null}', 'JSON.MERGE d .e {"n":null}', 'JSON.MERGE d $ {"b":null}']
-    full = ["BF.INSERT full CAPACITY 1 NONSCALING ITEMS a b", "BF.ADD full c"]
+    full = ["BF.INSERT full CAPACITY 1 ERROR 0.01 NONSCALING ITEMS a b", "BF.ADD full c"]
     file.write_bytes(stream(*bloom, *cuckoo, "CF.COMPACT c", *merges, *full, ["RESTORE", "r", 0, payload("ReJSON-RL", 3, b"7")]))
     assert "WARNING" not in load(node, file)
     assert send(node, ["DUMP b", "DUMP c", "JSON.GET d", "JSON.GET r"]) == [*dumps, b'{"a":null,"c":{"n":null},"e":{"n":null}}', b"7"]
 
     file.write_bytes(stream(cuckoo[0], "JSON.SET d $ [1]", "JSON.NUMINCRBY d $[0,0] 1", "JSON.SET e $ [1]", "JSON.DEL e $[0]"))
     output = load(node, file)
-    assert 'may delete, such as key "e"' in output
-    assert 'changes once, such as key "d"' in output and 'CF.LOADCHUNK, such as key "c"' in output
+    assert warned(output) == {"c", "d", "e"}
     for line, reason in [
         (f"JSON.NUMMULTBY d $ {2**62}", "JSON.NUMMULTBY"),
         ("CF.DEL missing a", "CF.DEL"),
@@ -155,6 +163,9 @@ def test_an_aof_gives_the_values_of_redis_or_says_that_it_cannot(node, tmp_path)
     ]:
         file.write_bytes(stream("JSON.SET d $ 100", line))
         assert reason in refusal(node, file) and reason in load(node, file, "--skip-unsupported")
+    for line in [f"JSON.NUMMULTBY d $ {2**62}", "JSON.NUMPOWBY d $ 2"]:
+        file.write_bytes(stream("JSON.SET d $ 100", line))
+        assert warned(load(node, file, "--skip-unsupported")) == {"d"}
 
 
 def test_the_cut_over_corrects_what_the_source_has_executed_differently(node, other, beside, tmp_path):
@@ -170,6 +181,76 @@ def test_the_cut_over_corrects_what_the_source_has_executed_differently(node, ot
         assert "corrected 4 documents" in quorate("import", source.url, "--into", addr(node), "--cut-over", "--samples", 1)
     reads = [*(f"DUMP {key}" for key in ("d", "b", "c", "loaded", "twice", "emptied")), "PEXPIRETIME twice", "SELECT 3", "JSON.GET merged"]
     assert send(node, reads) == send(other, reads)
+
+
+def test_an_aof_warns_of_exactly_the_keys_whose_commands_servers_execute_differently(node, tmp_path):
+    start = '{"n":1,"x":0.5,"s":"a","t":true,"l":[[1,2],[3]]}'
+    common = ["NUMINCRBY k $.l[*][-1] 2", "SET k ['é'] 0.25", "ARRTRIM k l 0 0", 'STRAPPEND k .s "1e400"', "CLEAR k $.l", "DEL k $.n", "TOGGLE k $.*"]
+    everywhere = ["DEL k $.l[?(@[0]>1)]", "DEL k $.l[0:1]", "DEL k $..n", "NUMINCRBY k $.l[*][-2] 1", "MERGE k $.n null", "MSET k $.a 1 k $.b 2"]
+    everywhere += ["SET k $.x 0.30000000000000004", r'SET k $["\\u00e9"] 1']
+    at_valkey = ["CLEAR k $.*", "ARRTRIM k $.l -1 5", "NUMINCRBY k $.x 0.5", f"NUMINCRBY k $.n {2**53}", "SET k $.l[*][0] 1", f"SET k $.n {2**64}"]
+    at_valkey += ['SET k $.n {"a":1,"a":2}']
+    lines = []
+    for group, writes in {"common": common, "everywhere": everywhere, "valkey": at_valkey}.items():
+        for at, write in enumerate(writes):
+            lines += [f"JSON.SET {group}{at} $ {start}", "JSON." + write.replace(" k ", f" {group}{at} ")]
+    lines += ["BF.ADD bloom a", "CF.ADD old a", "RENAME old renamed", "CF.ADD gone a", "DEL gone", "CF.RESERVE sized 100", "CF.ADD sized a"]
+    lines += ["CF.RESERVE skips 100", "CF.INSERTNX skips ITEMS a a", "BF.RESERVE stated 0.01 9 EXPANSION 2", "BF.MADD stated a a"]
+
+    expected = {"bloom", "renamed", "skips", *(f"everywhere{at}" for at in range(len(everywhere)))}
+    for writer, more in [(b"redis-ver", 0), (b"valkey-ver", len(at_valkey))]:
+        file = tmp_path / "a.aof"
+        file.write_bytes(RDB_HEAD + b"\xfa" + length(len(writer)) + writer + b"\x019" + RDB_END + stream(*lines))
+        output = load(node, file)
+        assert warned(output) == expected | {f"valkey{at}" for at in range(more)}
+        assert "0 differences" not in output and 'settings of some filters, such as key "sized"' in output
+
+
+LOSSY = {b"digits": b"[1.00000000000000000001]", b"names": b'{"a":1,"a":2}'}
+
+
+def test_a_loss_in_decoding_is_reported_by_key(node, tmp_path):
+    keys = [module_key(key, "ReJSON-RL", 3, text) for key, text in {**LOSSY, b"exact": b"[1.50,1e2]"}.items()]
+    keys.append(module_key(b"floats", "ReJSON-RL", 4, b"\xd8\x55\x44" + struct.pack("<f", 0.1)))
+    output = load(node, rdb(tmp_path / "a.rdb", *keys))
+    assert warned(output) == {"digits", "names", "floats"} and "0 differences" not in output
+    assert "CONFIG SET announce-mode standalone" in output
+
+    file = tmp_path / "a.aof"
+    file.write_bytes(stream(["RESTORE", "r", 0, payload("ReJSON-RL", 3, LOSSY[b"names"])]))
+    assert warned(load(node, file)) == {"r"}
+
+
+def with_checksum(unchecked):
+    crc = 0
+    for byte in unchecked[:-8]:
+        crc ^= byte
+        for _ in range(8):
+            crc = crc >> 1 ^ (0x95AC9329AC4BC9B5 if crc & 1 else 0)
+    return unchecked[:-8] + struct.pack("<Q", crc)
+
+
+def test_a_comparison_sees_what_the_decoder_drops_and_a_failed_command_is_copied(node, other, tmp_path):
+    send(other, [*(["JSON.SET", key, "$", text] for key, text in LOSSY.items()), "JSON.SET power $ 8", "JSON.SET created $ [0.5]"])
+    dumps = {key: with_checksum(payload("ReJSON-RL", 3, text)) for key, text in LOSSY.items()}
+    file = rdb(tmp_path / "a.rdb", *(module_key(key, "ReJSON-RL", 3, text) for key, text in LOSSY.items()))
+    commands = stream("JSON.SET power $ 2", "JSON.NUMPOWBY power $ 3", "JSON.SET created $ [0.5] FPHA FP32")
+    with Primary(other, file, commands, dumps) as source:
+        output = quorate("import", source.url, "--into", addr(node), "--cut-over")
+        assert warned(output) == {"digits", "names"} and "compared 4 keys: 2 differences" in output
+        assert "the source is a standalone server" in output
+        assert send(node, ["JSON.GET power", "JSON.GET created"]) == [b"8", b"[0.5]"]
+        output = quorate("compare", addr(node), source.url, ends_with=1)
+    assert '"digits": the values differ. In B it has a number' in output and '"names": the values differ. In B it repeats' in output
+
+
+def test_equal_bloom_filters_of_two_servers_compare_equal(node, other):
+    node.call("FLUSHALL")
+    node.call("BF.RESERVE", "k", 0.01, 1000, "NONSCALING")
+    for error, differences in [(0.01, 0), (0.010000000001, 1)]:
+        header = struct.pack("<QIIIQQQddIQB", 0, 1, 13, 0, 1200, 9600, 0, error, 9.585058377367446, 7, 1000, 0)
+        assert send(other, ["DEL k", ["BF.LOADCHUNK", "k", 1, header]])[1] == "OK"
+        quorate("compare", addr(node), addr(other), ends_with=differences)
 
 
 def test_export_and_compare(node, other, beside, tmp_path):
@@ -188,6 +269,7 @@ def test_export_and_compare(node, other, beside, tmp_path):
     assert "left out: 3 JSON" in quorate("export", tmp_path / "plain.rdb", "--addr", addr(other), "--skip-modules")
     redis = beside.redis("redis72", f"dir {tmp_path}", "dbfilename plain.rdb")
     assert contents(redis) == plain and LIBRARY.encode() in redis.call("FUNCTION", "LIST", "WITHCODE")[0]
-    quorate("compare", addr(other), addr(redis), "--skip-modules")
+    output = quorate("compare", addr(other), addr(redis), "--skip-modules")
+    assert "3 keys are skipped" in output and f"compared {len(plain)} keys" in output
     redis.call("SET", "d", 1)
     assert ": 1 differences" in quorate("compare", addr(other), addr(redis), "--skip-modules", ends_with=1)

@@ -49,6 +49,8 @@ pub(crate) struct State {
     pub(crate) has_late_ttls: bool,
     /// Commands for documents or filters have been replicated, so the cut-over must [check these keys](crate::recopy).
     pub(crate) has_module_commands: bool,
+    /// Another command has failed in the cluster. Later commands may have passed the difference on, so the cut-over must check all keys.
+    pub(crate) has_failed_commands: bool,
 }
 
 /// The checkpoint of this run, and the connection that commits it.

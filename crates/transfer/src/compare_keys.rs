@@ -13,6 +13,7 @@ use crate::checkpoint::KEY;
 use crate::connection::{Commands, Connection};
 use crate::endpoint::{Endpoint, Slots};
 use crate::fingerprint::{self, KeyState};
+use crate::losses::Loss;
 use crate::options::Compare;
 use crate::progress::{ProgressMeter, print_line, quote_key};
 
@@ -29,7 +30,7 @@ pub fn compare(command: &Compare) -> anyhow::Result<ExitCode> {
     let b = Side::connect(&Endpoint::discover(&command.b, command.password_b.as_deref())?)?;
     let skips = Skips { unsupported: command.skip_unsupported, modules: command.skip_modules };
     let differences = run([a, b], command.samples, command.rate, skips)?;
-    Ok(if differences == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if differences.count == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// What a comparison ignores.
@@ -45,6 +46,45 @@ pub(crate) struct Skips {
 #[derive(Default)]
 pub(crate) struct Differences {
     pub(crate) count: u64,
+    /// How many of them differ only in what Quorate cannot store. A new copy would differ again.
+    pub(crate) losses: u64,
+}
+
+/// How a key differs.
+enum Difference {
+    Decoded(String),
+    /// This side has something that the decoder drops.
+    Hidden(&'static str, Loss),
+}
+
+/// What a comparison has covered.
+#[derive(Default)]
+struct Coverage {
+    compared: usize,
+    /// How many of those are streams.
+    streams: usize,
+    skipped: usize,
+    first_skipped: Option<Vec<u8>>,
+}
+
+impl Coverage {
+    /// Prints what was not compared, and then the summary.
+    fn report(&self, differences: &Differences) {
+        if self.streams > 0 {
+            print_line(format!(
+                "note: of {} streams, the counters, delivery times, idle consumers and producers are not compared",
+                self.streams
+            ));
+        }
+        if let Some(key) = &self.first_skipped {
+            print_line(format!(
+                "WARNING: {} keys are skipped and not compared, such as key {}",
+                self.skipped,
+                quote_key(key)
+            ));
+        }
+        print_line(format!("compared {} keys: {} differences", self.compared, differences.count));
+    }
 }
 
 impl Differences {
@@ -93,19 +133,19 @@ struct Comparison {
     skips: Skips,
     /// Counts key lookups, for progress and rate limiting.
     meter: ProgressMeter,
-    compared: usize,
+    coverage: Coverage,
     /// The keys of the current database that appear to differ, each with its latest difference.
-    suspects: BTreeMap<Vec<u8>, String>,
+    suspects: BTreeMap<Vec<u8>, Difference>,
     differences: Differences,
 }
 
-/// Prints the keys that differ, and returns their number. `rate` is in keys per second; 0 means no limit.
+/// Prints the keys that differ, and counts them. `rate` is in keys per second; 0 means no limit.
 pub(crate) fn run(
     mut sides: [Side; 2],
     samples: Option<u64>,
     rate: u64,
     skips: Skips,
-) -> anyhow::Result<u64> {
+) -> anyhow::Result<Differences> {
     let mut scans = Vec::new();
     for (is_b, side) in [false, true].into_iter().zip(&mut sides) {
         let sizes =
@@ -122,7 +162,8 @@ pub(crate) fn run(
     scans.sort_by_key(|(db, is_b, ..)| (*db, *is_b));
     let meter = ProgressMeter::new("comparing both ways", scans.iter().map(|(.., wanted, _)| wanted).sum());
     let (suspects, differences) = Default::default();
-    let mut all = Comparison { sides, rate, skips, meter, compared: 0, suspects, differences };
+    let mut all =
+        Comparison { sides, rate, skips, meter, coverage: Coverage::default(), suspects, differences };
     let (batch_size, mut scans) = (all.batch_size(), scans.into_iter().peekable());
     while let Some((db, is_b, mut conn, wanted, is_sample)) = scans.next() {
         if is_sample {
@@ -136,8 +177,8 @@ pub(crate) fn run(
             all.recheck_suspects(db)?;
         }
     }
-    print_line(format!("compared {} keys: {} differences", all.compared, all.differences.count));
-    Ok(all.differences.count)
+    all.coverage.report(&all.differences);
+    Ok(all.differences)
 }
 
 fn random_keys(conn: &mut Connection, db: u64, count: u64) -> anyhow::Result<Vec<Vec<u8>>> {
@@ -147,7 +188,7 @@ fn random_keys(conn: &mut Connection, db: u64, count: u64) -> anyhow::Result<Vec
     Ok(replies[1..].iter().filter_map(Value::as_bytes).map(<[u8]>::to_vec).collect())
 }
 
-fn exist(conn: &mut Connection, db: u64, keys: &[&[u8]]) -> anyhow::Result<Vec<bool>> {
+pub(crate) fn exist(conn: &mut Connection, db: u64, keys: &[&[u8]]) -> anyhow::Result<Vec<bool>> {
     if !conn.has_database(db)? {
         return Ok(vec![false; keys.len()]);
     }
@@ -179,13 +220,17 @@ impl Comparison {
             let known = self.sides[0].ask(&keys, |conn, keys| exist(conn, db, keys))?;
             keys = known.into_iter().filter(|(_, exists)| !exists).map(|(key, _)| key.to_vec()).collect();
         }
-        self.compared += keys.len();
-        self.compare_batch(db, &keys)?;
+        let covered = self.compare_batch(db, &keys)?;
+        self.coverage.compared += covered.compared;
+        self.coverage.streams += covered.streams;
+        self.coverage.skipped += covered.skipped;
+        self.coverage.first_skipped = self.coverage.first_skipped.take().or(covered.first_skipped);
         if self.suspects.len() >= SUSPECTS_MAX { self.recheck_suspects(db) } else { Ok(()) }
     }
 
-    fn compare_batch(&mut self, db: u64, keys: &[Vec<u8>]) -> anyhow::Result<()> {
+    fn compare_batch(&mut self, db: u64, keys: &[Vec<u8>]) -> anyhow::Result<Coverage> {
         self.throttle(keys.len());
+        let mut covered = Coverage::default();
         let by_ms = fingerprint::expiry_horizon_ms();
         let [a, b] = self
             .sides
@@ -194,6 +239,7 @@ impl Comparison {
         for ((key, a), b) in a?.into_iter().zip(b?.into_values()) {
             let pair = match (a.supported(), b.supported()) {
                 _ if self.skips.modules
+                    && (a.is_of_module() || b.is_of_module())
                     && [a, b].iter().all(|key| key.is_of_module() || *key == KeyState::Absent) =>
                 {
                     None
@@ -203,11 +249,19 @@ impl Comparison {
                 (None, Some(KeyState::Key(_))) | (Some(KeyState::Key(_)), None) => Some((a, b)),
                 (a, b) => a.zip(b),
             };
-            if let Some((a, b)) = pair {
-                self.suspects.extend(a.differs_from(&b).map(|how| (key.to_vec(), how)));
-            }
+            let Some((a, b)) = pair else {
+                covered.skipped += 1;
+                covered.first_skipped.get_or_insert_with(|| key.to_vec());
+                continue;
+            };
+
+            covered.compared += 1;
+            covered.streams += usize::from(a.is_stream());
+            let hidden = a.hidden_difference(&b).map(|(side, loss)| Difference::Hidden(side, loss));
+            let difference = a.differs_from(&b).map(Difference::Decoded).or(hidden);
+            self.suspects.extend(difference.map(|difference| (key.to_vec(), difference)));
         }
-        Ok(())
+        Ok(covered)
     }
 
     /// Rechecks the suspects, and reports those that differ every time.
@@ -217,11 +271,22 @@ impl Comparison {
                 sleep(Duration::from_millis(pause_ms));
             }
             let keys: Vec<_> = std::mem::take(&mut self.suspects).into_keys().collect();
-            keys.chunks(self.batch_size() as usize).try_for_each(|keys| self.compare_batch(db, keys))?;
+            keys.chunks(self.batch_size() as usize)
+                .try_for_each(|keys| self.compare_batch(db, keys).map(drop))?;
         }
-        std::mem::take(&mut self.suspects)
-            .iter()
-            .for_each(|(key, how)| self.differences.record(db, key, how));
+        for (key, difference) in std::mem::take(&mut self.suspects) {
+            match difference {
+                Difference::Decoded(how) => self.differences.record(db, &key, &how),
+                Difference::Hidden(side, loss) => {
+                    self.differences.losses += 1;
+                    self.differences.record(
+                        db,
+                        &key,
+                        &format!("the values differ. In {side} {}", loss.describe()),
+                    );
+                }
+            }
+        }
         Ok(())
     }
 }

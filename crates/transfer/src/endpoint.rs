@@ -92,6 +92,11 @@ impl Endpoint {
         Ok(endpoint)
     }
 
+    /// Whether it is a Redis Cluster.
+    pub(crate) fn is_cluster(&self) -> bool {
+        matches!(self.kind, Kind::Cluster)
+    }
+
     /// Import and comparison cover all databases, so a URL may name one only if the others are empty.
     fn check_only_database(&self, database: u32) -> anyhow::Result<()> {
         for primary in self.primaries()? {

@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 
 use quorate_data::encodings::EncodingRules;
 use quorate_data::number::I64_TEXT_BYTES_MAX;
+use quorate_data::rdb::module::{JsonSource, json_source};
 use quorate_data::types::stream::{Group, Stream, StreamId};
 use quorate_data::value::{Parts, Value};
 use quorate_data::{level, rdb};
@@ -12,6 +13,7 @@ use quorate_env::wall_ms;
 use serde::Deserialize;
 
 use crate::connection::{Commands, Connection, check_reply};
+use crate::losses::Loss;
 use crate::postponed_ttls::{MEMBER_MS_MAX, original};
 
 pub(crate) static RULES: LazyLock<EncodingRules> =
@@ -50,6 +52,8 @@ pub(crate) struct Fingerprint {
     dangling_hash: u64,
     /// `MAXLEN` and `MAXAGE` of a stream.
     retention: [u64; 2],
+    /// What the decoder has dropped from a document, and the hash of the document before that.
+    dropped: Option<(Loss, u64)>,
     /// The expiry time, or 0 for none.
     pub(crate) expire_at_ms: u64,
     /// False before Redis 7, which reports and replicates TTLs as relative times, and whose XCLAIM keeps the IDs of deleted entries.
@@ -72,6 +76,7 @@ impl KeyState {
                 member_ttls: deadlines,
                 dangling_hash: 0,
                 retention,
+                dropped: None,
                 expire_at_ms,
                 is_exact: true,
             });
@@ -95,6 +100,7 @@ impl KeyState {
             member_ttls: deadlines,
             dangling_hash: value.as_stream().map_or(0, dangling_hash),
             retention: config.map_or([0; 2], |config| [config.max_len, config.max_age_ms]),
+            dropped: dropped(payload),
             expire_at_ms,
             is_exact: true,
         })
@@ -103,6 +109,21 @@ impl KeyState {
     /// Whether the key is a JSON document or a filter.
     pub(crate) fn is_of_module(&self) -> bool {
         matches!(self, Self::Key(key) if MODULE_TYPES.contains(&key.kind))
+    }
+
+    /// Whether the key is a stream.
+    pub(crate) fn is_stream(&self) -> bool {
+        matches!(self, Self::Key(key) if key.kind == "stream")
+    }
+
+    /// A difference that [`Self::differs_from`] cannot see, because the decoder has dropped it. Returns the side that had more.
+    pub(crate) fn hidden_difference(&self, other: &Self) -> Option<(&'static str, Loss)> {
+        let (Self::Key(a), Self::Key(b)) = (self, other) else { return None };
+        match (a.dropped, b.dropped) {
+            (a, b) if a == b => None,
+            (Some((loss, _)), _) => Some(("A", loss)),
+            (None, b) => b.map(|(loss, _)| ("B", loss)),
+        }
     }
 
     /// Removes what Redis does not support. Returns `None` if that is the whole key.
@@ -114,7 +135,7 @@ impl KeyState {
         }
     }
 
-    /// Describes the difference, if there is one. `self` is the key in A, and `other` the key in B.
+    /// Describes the difference of the decoded keys, if there is one. `self` is the key in A, and `other` the key in B.
     pub(crate) fn differs_from(&self, other: &Self) -> Option<String> {
         let (a, b) = match (self, other) {
             (Self::Absent, Self::Absent) => return None,
@@ -195,6 +216,12 @@ fn hash(what: impl Hash) -> u64 {
     hasher.finish()
 }
 
+fn dropped(payload: &[u8]) -> Option<(Loss, u64)> {
+    let loss = Loss::in_payload(payload).filter(|loss| *loss != Loss::FloatWidth)?;
+    let (JsonSource::Text(bytes) | JsonSource::Cbor(bytes)) = json_source(payload)?;
+    Some((loss, hash(bytes)))
+}
+
 fn contents_hash(value: &Value) -> u64 {
     let mut scratch = [0; I64_TEXT_BYTES_MAX];
     match (value, value.parts()) {
@@ -211,7 +238,10 @@ fn contents_hash(value: &Value) -> u64 {
         }
         (Value::Stream(stream), _) => hash_stream(stream),
         (Value::Json(document), _) => hash_json(&document.to_text()),
-        (Value::Bloom(_) | Value::Cuckoo(_), _) => hash(rdb::dump(value, rdb::Version::default())),
+        (Value::Bloom(filter), _) => {
+            hash(rdb::dump(&Value::Bloom(Box::new(filter.normalized())), rdb::Version::default()))
+        }
+        (Value::Cuckoo(_), _) => hash(rdb::dump(value, rdb::Version::default())),
         (_, Parts::Collection(list)) => list.fields_from(0).fold(0, |sum, element| hash((sum, element))),
     }
 }

@@ -19,6 +19,7 @@ use crate::loader::{Loader, load_function};
 use crate::options::Import;
 use crate::progress::{ProgressMeter, locked, print_line};
 use crate::rdb::Item;
+use crate::recopy::Scope;
 use crate::replication_link::{PsyncReply, ReplicationLink};
 use crate::translate::{Destination, Translator};
 
@@ -180,7 +181,12 @@ impl Follower<'_> {
                     let is_checked = command.skip_unsupported || key.is_of_module();
                     match if is_checked { limits.check(&key, command.skip_unsupported)? } else { None } {
                         Some(kind) => translator.left_out.record(&kind, Some(&key.name)),
-                        None => loader.add(&key)?,
+                        None => {
+                            if key.is_of_module() {
+                                translator.left_out.check_payload(&key.name, &key.payload());
+                            }
+                            loader.add(&key)?;
+                        }
                     }
                     meter.add(1);
                 }
@@ -250,7 +256,15 @@ impl Follower<'_> {
         checkpoint.state.has_late_ttls = translator.has_late_ttls.load(SeqCst);
         checkpoint.state.has_module_commands = translator.has_module_commands.load(SeqCst);
         let replies = checkpoint.commit(commands)?;
-        if let Err(error) = commands.for_each_error(&replies, |args, error| translator.failed(args, error)) {
+        let mut has_failed_commands = false;
+        let outcome = commands.for_each_error(&replies, |args, error| {
+            has_failed_commands |= translator.failed_with_source(args, error)? == Some(Scope::AllKeys);
+            Ok(())
+        });
+        if has_failed_commands && !std::mem::replace(&mut checkpoint.state.has_failed_commands, true) {
+            checkpoint.save()?;
+        }
+        if let Err(error) = outcome {
             checkpoint.state.positions.insert(self.slots.name(), None);
             checkpoint.save()?;
             bail!("{error}. The next run starts with a full sync");
@@ -323,6 +337,10 @@ impl Destination for Pending<'_> {
         self.follower.shared.writes.fetch_add((!may_be_no_write).into(), SeqCst);
         self.open.push(args);
         Ok(())
+    }
+
+    fn omit_write(&mut self) {
+        self.follower.shared.writes.fetch_add(1, SeqCst);
     }
 
     fn query(&mut self, args: &[&[u8]]) -> anyhow::Result<Value> {

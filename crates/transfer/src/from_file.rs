@@ -6,6 +6,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use quorate_env::wall_ms;
 
+use crate::announcement::{self, SourceKind};
 use crate::aof::Replayed;
 use crate::aof::manifest::{self, Files};
 use crate::check::{Limits, with_libraries_of};
@@ -58,7 +59,8 @@ pub(crate) fn run(command: &Import, path: &str, mut target: Connection) -> anyho
         "the import is incomplete: run the same command to resume it, or use --finish to abandon it",
     )?;
     source.indexes.create(&mut checkpoint.conn, &left_out)?;
-    source.verify(&mut checkpoint.conn)?;
+    source.verify(&mut checkpoint.conn, &left_out)?;
+    announcement::advice(SourceKind::Unknown, &mut checkpoint.conn)?.iter().for_each(print_line);
     left_out.report();
     // Repeated, because the verification says nothing about the choice of the file.
     notes.iter().for_each(print_line);
@@ -157,6 +159,9 @@ impl<'a> Source<'a> {
                         left_out.record(&kind, Some(&key.name));
                         skipped.insert(key.offset);
                     } else {
+                        if key.is_of_module() && !has_expired {
+                            left_out.check_payload(&key.name, &key.payload());
+                        }
                         meter.add(1);
                     }
                 }
@@ -225,7 +230,7 @@ impl<'a> Source<'a> {
         checkpoint.save()
     }
 
-    fn verify(&self, target: &mut Connection) -> anyhow::Result<()> {
+    fn verify(&self, target: &mut Connection, left_out: &LeftOut) -> anyhow::Result<()> {
         let Some(step) = self.command.samples.map_or(Some(1), |samples| self.keys.checked_div(samples))
         else {
             return Ok(());
@@ -258,7 +263,14 @@ impl<'a> Source<'a> {
             Ok(())
         })?;
         verify(expected)?;
-        print_line(format!("verified {} keys: {} differences", meter.done, differences.count));
+        // Both sides have passed the same decoder and the same replay, so this says nothing about the keys with a warning.
+        print_line(match left_out.changed_count() {
+            0 => format!("verified {} keys: {} differences", meter.done, differences.count),
+            changed => format!(
+                "read back {} keys: {} were not stored as they were sent. {changed} keys may differ from the source, as the warnings say",
+                meter.done, differences.count
+            ),
+        });
         ensure!(
             differences.count == 0,
             "the cluster (B) differs from the file (A). Clients may have written to it, or keys may have been evicted. Use --anew \

@@ -12,7 +12,9 @@
 //! | `live`, `follow`, `replication_link` | the import from a running server; replication from one primary; the PSYNC protocol |
 //! | `translate`, `postponed_ttls`, `users` | translation of replicated commands; TTLs until the cut-over; ACL users |
 //! | `indexes` | the definitions of search indexes |
-//! | `recopy` | copies documents and filters that differ from the source before the cut-over |
+//! | `recopy` | copies keys whose commands had another result again, before the cut-over |
+//! | `losses` | what the decoding of a document loses |
+//! | `announcement` | the advice to set `announce-mode` |
 //! | `check`, `local` | checks whether the cluster will accept a key; a keyspace inside the importer |
 //! | `loader`, `checkpoint` | bulk loading of keys; the checkpoint, and exactly-once execution of commands |
 //! | `compare_keys`, `fingerprint` | `quorate compare`; the parts of a key that are compared |
@@ -23,6 +25,7 @@
     reason = "the tools work with real files, threads and time"
 )]
 
+mod announcement;
 mod aof;
 mod check;
 pub(crate) mod checkpoint;
@@ -37,6 +40,7 @@ mod indexes;
 mod live;
 mod loader;
 mod local;
+mod losses;
 pub mod options;
 mod other_files;
 pub(crate) mod postponed_ttls;

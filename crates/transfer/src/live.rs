@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 
+use crate::announcement::{self, SourceKind};
 use crate::check::Limits;
 use crate::checkpoint::{self, Checkpoint, TakenOver};
 use crate::compare_keys::{self, Side, Skips};
@@ -18,7 +19,7 @@ use crate::loader::load_function;
 use crate::local::libraries;
 use crate::options::Import;
 use crate::progress::{LeftOut, locked, print_line};
-use crate::recopy::Recopy;
+use crate::recopy::{Recopy, Scope};
 use crate::translate::Translator;
 use crate::{indexes, postponed_ttls, users};
 
@@ -39,6 +40,9 @@ pub(crate) fn run(command: &Import, url: &str, mut target: Connection) -> anyhow
     check_eviction(&mut target)?;
     let limits = Limits::query(&mut target)?;
     let mut checkpoint = Checkpoint::begin(target.duplicate(), &source.name, true, command.anew, false)?;
+    let advice =
+        if source.is_cluster() { None } else { announcement::advice(SourceKind::Standalone, &mut target)? };
+    advice.iter().for_each(print_line);
     if checkpoint.state.is_finishing {
         return finish(&mut checkpoint);
     }
@@ -93,6 +97,7 @@ pub(crate) fn run(command: &Import, url: &str, mut target: Connection) -> anyhow
         }
         Ok(()) => {
             left_out.report();
+            advice.iter().for_each(print_line);
             finish(&mut locked(&shared.checkpoint))?;
         }
     }
@@ -131,6 +136,9 @@ pub(crate) fn finish_without_source(mut target: Connection) -> anyhow::Result<()
         print_line(
             "WARNING: replicated JSON and filter commands can have other results here than on the source.",
         );
+    }
+    if state.has_failed_commands {
+        print_line("WARNING: replicated commands have failed here, and their keys were not copied again.");
     }
     finish(&mut checkpoint)
 }
@@ -261,9 +269,13 @@ impl Monitor<'_> {
     /// Compares the source with the cluster. Returns false if the source received writes after `activity` was sampled.
     fn verify(&mut self, activity: (u64, u64)) -> anyhow::Result<bool> {
         let shared @ Shared { command, source, checkpoint, translator, .. } = self.shared;
-        if translator.has_module_commands.load(SeqCst) {
-            print_line("caught up: checking all documents and filters");
-            if !Recopy::new(shared, activity.0, || self.is_quiet(activity)).run()? {
+        let scope = match locked(checkpoint).state.has_failed_commands {
+            true => Some(Scope::AllKeys),
+            false => translator.has_module_commands.load(SeqCst).then_some(Scope::Modules),
+        };
+        if let Some(scope) = scope {
+            print_line(format!("caught up: checking all {}", scope.name()));
+            if !Recopy::new(shared, scope, activity.0, || self.is_quiet(activity)).run()? {
                 return Ok(false);
             }
         }
@@ -276,9 +288,16 @@ impl Monitor<'_> {
             return Ok(false);
         }
         ensure!(
-            differences == 0,
-            "no cut-over: {differences} keys differ. Use --anew to copy everything again, or --finish to accept the differences"
+            differences.count == differences.losses,
+            "no cut-over: {} keys differ. Use --anew to copy everything again, or --finish to accept the differences",
+            differences.count
         );
+        if differences.losses > 0 {
+            print_line(format!(
+                "WARNING: {} documents differ in what Quorate cannot store",
+                differences.losses
+            ));
+        }
         let addr = locked(&self.followers[0].addr).clone();
         let mut first = Connection::open(&addr, &source.login)?;
         self.import_functions(&mut first)?;

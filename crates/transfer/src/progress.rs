@@ -1,7 +1,8 @@
-//! Progress output, and the tally of skipped data.
+//! Progress output, and the tally of data that is skipped or changed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::{self, Write};
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -9,10 +10,14 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use indicatif::{MultiProgress, ProgressBar, ProgressFinish, ProgressStyle};
 
+use crate::losses::Loss;
+
 /// How often progress is printed.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum number of categories of skipped data that are counted separately.
 const KINDS_MAX: usize = 100;
+/// The number of keys that a warning is printed for, for each reason. Further ones are only counted.
+const WARNED_KEYS_MAX: usize = 1000;
 
 /// The progress bars. They are drawn only if standard error is a terminal.
 static BARS: LazyLock<MultiProgress> = LazyLock::new(MultiProgress::new);
@@ -93,14 +98,20 @@ impl ProgressMeter {
     }
 }
 
-/// Counts the skipped data by category.
+/// Counts the data that is skipped or changed, by category.
 #[derive(Default)]
-pub(crate) struct LeftOut(Mutex<BTreeMap<String, u64>>);
+pub(crate) struct LeftOut {
+    skipped: Mutex<BTreeMap<String, u64>>,
+    /// The categories of commands whose keys the cut-over copies again.
+    deferred: Mutex<BTreeSet<String>>,
+    /// The hashes of the names of the keys that may differ from the source, by reason.
+    changed: Mutex<BTreeMap<&'static str, BTreeSet<u64>>>,
+}
 
 impl LeftOut {
     /// Counts a skipped item, and prints the first one of each category.
     pub(crate) fn record(&self, kind: &str, key: Option<&[u8]>) {
-        let mut kinds = locked(&self.0);
+        let mut kinds = locked(&self.skipped);
         let kind = if kinds.len() < KINDS_MAX || kinds.contains_key(kind) { kind } else { "other things" };
         *kinds.entry(kind.to_owned()).or_insert_with(|| {
             print_line(format!("not imported: {kind}{}", example_key(key)));
@@ -119,18 +130,54 @@ impl LeftOut {
         Ok(())
     }
 
+    /// Prints the first command of each category that has not taken effect, and whose keys the cut-over copies again.
+    pub(crate) fn defer(&self, kind: &str, key: Option<&[u8]>) {
+        let mut kinds = locked(&self.deferred);
+        if kinds.len() < KINDS_MAX && kinds.insert(kind.to_owned()) {
+            print_line(format!(
+                "not executed: {kind}{}. The cut-over copies such keys again",
+                example_key(key)
+            ));
+        }
+    }
+
+    /// Warns once that a key may differ from the source. `reason` is a clause about the key.
+    pub(crate) fn changed(&self, key: &[u8], reason: &'static str) {
+        let mut changed = locked(&self.changed);
+        let keys = changed.entry(reason).or_default();
+        let is_new = keys.insert(BuildHasherDefault::<DefaultHasher>::default().hash_one(key));
+        if is_new && keys.len() <= WARNED_KEYS_MAX {
+            print_line(format!("WARNING: key {} may differ from the source: {reason}", quote_key(key)));
+        }
+    }
+
+    /// Warns if Quorate decodes a `DUMP` payload with a loss.
+    pub(crate) fn check_payload(&self, key: &[u8], payload: &[u8]) {
+        if let Some(loss) = Loss::in_payload(payload) {
+            self.changed(key, loss.describe());
+        }
+    }
+
+    /// The number of key names that [`Self::changed`] has received.
+    pub(crate) fn changed_count(&self) -> usize {
+        locked(&self.changed).values().flatten().collect::<BTreeSet<_>>().len()
+    }
+
     pub(crate) fn functions(&self) {
         self.record("functions (use --functions to import them)", None);
     }
 
     pub(crate) fn clear(&self) {
-        locked(&self.0).clear();
+        locked(&self.skipped).clear();
     }
 
     pub(crate) fn report(&self) {
-        locked(&self.0)
+        locked(&self.skipped)
             .iter()
             .for_each(|(kind, count)| print_line(format!("left out {count} times: {kind}")));
+        for (reason, keys) in locked(&self.changed).iter() {
+            print_line(format!("WARNING for {} keys: {reason}", keys.len()));
+        }
     }
 }
 

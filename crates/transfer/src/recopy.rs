@@ -1,16 +1,19 @@
-//! Before a cut-over, copies the JSON documents and filters that differ from the source again.
+//! Before a cut-over, copies the keys that differ from the source again, if replicated commands may have had other results.
 //!
 //! Modules replicate their commands verbatim, and the result can differ in Quorate: RedisJSON rounds some doubles, the source may have
-//! other defaults for filters, and many releases of RedisBloom do not replicate the data of `CF.LOADCHUNK`.
+//! other defaults for filters, and many releases of RedisBloom do not replicate the data of `CF.LOADCHUNK`. Any other command can fail,
+//! for example on an option that Quorate lacks.
 
 use std::sync::atomic::Ordering::SeqCst;
 
 use anyhow::bail;
 
+use crate::checkpoint::KEY;
+use crate::compare_keys::exist;
 use crate::connection::{Commands, Connection};
 use crate::fingerprint::{self, KeyState, MODULE_TYPES};
 use crate::follow::Shared;
-use crate::postponed_ttls::postponed;
+use crate::postponed_ttls::{postponed, postponed_in};
 use crate::progress::{locked, print_line, quote_key};
 use crate::rdb::Key;
 
@@ -23,9 +26,41 @@ const BATCH_BYTES: usize = 8 << 20;
 #[error("the source still receives writes")]
 struct SourceChanged;
 
+/// The keys that may be copied again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Scope {
+    Modules,
+    AllKeys,
+}
+
+impl Scope {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Modules => "documents and filters",
+            Self::AllKeys => "keys",
+        }
+    }
+
+    /// Selects its keys among those of a server.
+    fn select<'k>(
+        self,
+        conn: &mut Connection,
+        db: u64,
+        keys: &'k [Vec<u8>],
+    ) -> anyhow::Result<Vec<&'k [u8]>> {
+        match self {
+            Self::Modules => module_keys(conn, db, keys),
+            Self::AllKeys => {
+                Ok(keys.iter().map(Vec::as_slice).filter(|key| db != 0 || *key != KEY).collect())
+            }
+        }
+    }
+}
+
 /// Finds and copies the keys.
 pub(crate) struct Recopy<'a, F> {
     shared: &'a Shared<'a>,
+    scope: Scope,
     target: Connection,
     /// [`Shared::writes`] when the source became quiet.
     writes: u64,
@@ -37,12 +72,12 @@ pub(crate) struct Recopy<'a, F> {
 }
 
 impl<'a, F: FnMut() -> anyhow::Result<bool>> Recopy<'a, F> {
-    pub(crate) fn new(shared: &'a Shared<'a>, writes: u64, is_quiet: F) -> Self {
+    pub(crate) fn new(shared: &'a Shared<'a>, scope: Scope, writes: u64, is_quiet: F) -> Self {
         let target = locked(&shared.checkpoint).conn.duplicate();
-        Self { shared, target, writes, is_quiet, batch: Commands::default(), example: None }
+        Self { shared, scope, target, writes, is_quiet, batch: Commands::default(), example: None }
     }
 
-    /// Checks every document and filter, also with `--samples`. Returns false if a write to the source has interrupted it.
+    /// Checks every key of the scope, also with `--samples`. Returns false if a write to the source has interrupted it.
     pub(crate) fn run(mut self) -> anyhow::Result<bool> {
         match self.scan() {
             Err(error) if error.is::<SourceChanged>() => Ok(false),
@@ -52,22 +87,38 @@ impl<'a, F: FnMut() -> anyhow::Result<bool>> Recopy<'a, F> {
 
     fn scan(&mut self) -> anyhow::Result<()> {
         let endpoint = &self.shared.source;
-        let (mut sources, mut target) = (Vec::new(), self.target.duplicate());
+        let mut sources = Vec::new();
         for primary in endpoint.primaries()? {
             sources.push((primary.slots, Connection::open(&primary.addr, &endpoint.login)?));
         }
+
+        for (_, source) in &mut sources {
+            for db in source.databases()?.into_keys() {
+                source.scan(db, SCAN_COUNT, |source, keys| {
+                    let keys = self.scope.select(source, db, &keys)?;
+                    self.copy_differing(source, db, keys)
+                })?;
+            }
+        }
+
+        let mut target = self.target.duplicate();
         for db in target.databases()?.into_keys() {
             target.scan(db, SCAN_COUNT, |target, keys| {
-                let keys = module_keys(target, db, &keys)?;
+                let keys = self.scope.select(target, db, &keys)?;
                 sources.iter_mut().try_for_each(|(slots, source)| {
-                    self.check(source, db, keys.iter().copied().filter(|key| slots.contains(key)).collect())
+                    self.delete_surplus(
+                        source,
+                        db,
+                        keys.iter().copied().filter(|key| slots.contains(key)).collect(),
+                    )
                 })
             })?;
         }
         self.commit()
     }
 
-    fn check(&mut self, source: &mut Connection, db: u64, keys: Vec<&[u8]>) -> anyhow::Result<()> {
+    /// Copies those keys of the source that the cluster lacks, or has with another value.
+    fn copy_differing(&mut self, source: &mut Connection, db: u64, keys: Vec<&[u8]>) -> anyhow::Result<()> {
         let by_ms = fingerprint::expiry_horizon_ms();
         let expected = fingerprint::fetch(source, db, &keys, by_ms)?;
         let found = fingerprint::fetch(&mut self.target, db, &keys, by_ms)?;
@@ -77,14 +128,26 @@ impl<'a, F: FnMut() -> anyhow::Result<bool>> Recopy<'a, F> {
                     self.copy(source, db, key, state.expire_at_ms)?;
                 }
                 // The check in `copy` reports why.
-                KeyState::Unsupported => self.copy(source, db, key, 0)?,
-                // RedisJSON may delete a document with its last member. Any other key that the source lacks is left for the comparison.
-                KeyState::Absent if found != KeyState::Absent => {
-                    if matches!(self.target.call_raw(db, &[b"JSON.GET", key])?.as_str(), Some("{}" | "[]")) {
-                        self.delete(db, key)?;
-                    }
+                KeyState::Unsupported if found != KeyState::Absent || self.scope == Scope::Modules => {
+                    self.copy(source, db, key, 0)?;
+                }
+                _ if let Some((_, loss)) = expected.hidden_difference(&found) => {
+                    self.shared.translator.left_out.changed(key, loss.describe());
                 }
                 _ => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes those keys of the cluster that the source lacks.
+    fn delete_surplus(&mut self, source: &mut Connection, db: u64, keys: Vec<&[u8]>) -> anyhow::Result<()> {
+        let exists = exist(source, db, &keys)?;
+        for (key, _) in keys.into_iter().zip(exists).filter(|(_, exists)| !exists) {
+            // The deletion of an expired key is still in the stream.
+            let found = fingerprint::fetch(&mut self.target, db, &[key], fingerprint::expiry_horizon_ms())?;
+            if found != [KeyState::Absent] {
+                self.delete(db, key)?;
             }
         }
         Ok(())
@@ -105,7 +168,10 @@ impl<'a, F: FnMut() -> anyhow::Result<bool>> Recopy<'a, F> {
             return self.delete(db, name);
         }
         let ttl = postponed(expire_at_ms).to_string();
-        self.push(db, &[b"RESTORE", name, ttl.as_bytes(), &key.payload(), b"REPLACE", b"ABSTTL"])
+        let (payload, has_late_ttls) = postponed_in(key.payload());
+        self.shared.translator.has_late_ttls.fetch_or(has_late_ttls, SeqCst);
+        self.shared.translator.left_out.check_payload(name, &payload);
+        self.push(db, &[b"RESTORE", name, ttl.as_bytes(), &payload, b"REPLACE", b"ABSTTL"])
     }
 
     fn delete(&mut self, db: u64, key: &[u8]) -> anyhow::Result<()> {
@@ -132,8 +198,9 @@ impl<'a, F: FnMut() -> anyhow::Result<bool>> Recopy<'a, F> {
             bail!("key {} is refused: {error}", quote_key(args[1]))
         })?;
         print_line(format!(
-            "corrected {} documents and filters that differed from the source, such as key {}",
+            "corrected {} {} that differed from the source, such as key {}",
             batch.count / 2,
+            self.scope.name(),
             quote_key(&example)
         ));
         Ok(())

@@ -11,7 +11,7 @@ use std::cell::Cell;
 use std::collections::BTreeSet;
 
 use quorate_data::number::parse_i64;
-use quorate_data::types::json::{Change, Node, Path, PathChange, Steps, path_text};
+use quorate_data::types::json::{Change, Dialect, Node, Path, PathChange, Steps, path_text};
 use quorate_data::value::Value;
 use quorate_script::Sha;
 
@@ -51,7 +51,9 @@ fn text_at(value: Option<&Value>, path: &[u8]) -> Vec<u8> {
 }
 
 fn first_match<'a>(value: Option<&'a Value>, path: &[u8]) -> Option<Node<'a>> {
-    Path::parse(path).ok()?.find(value?.as_json().ok()?.root(), &mut Steps::default()).ok()?.first().copied()
+    // The dialect is that of `text_at`, which does not follow the cluster version.
+    let path = Path::parse_within(path, Dialect::Version8, &mut Steps::default()).ok()?;
+    path.find(value?.as_json().ok()?.root(), &mut Steps::default()).ok()?.first().copied()
 }
 
 /// The SHA-1 for a path whose only match has this text.

@@ -52,7 +52,9 @@ impl Replayed {
         for (number, file) in (1..).zip(files) {
             bytes += replay.replay_file(file, number == files.len()).with_context(|| file.name.clone())?;
         }
-        replay.uncertain.warn();
+        let keyspace = &replay.local.keyspace;
+        let exists = |key: &[u8]| (0..databases).any(|db| keyspace.exists_at(db, key, keyspace.time_ms()));
+        replay.uncertain.report(translator.left_out, exists);
         let Replay { mut local, checksum, meter, .. } = replay;
         Ok(Self {
             libraries: local.call(0, &[b"FUNCTION", b"LIST", b"WITHCODE"])?,
@@ -142,6 +144,9 @@ impl Replay<'_> {
                 self.select(key.db)?;
                 let ttl = postponed(key.expire_at_ms).to_string();
                 self.meter.add(1);
+                if key.is_of_module() {
+                    translator.left_out.check_payload(&key.name, &key.payload());
+                }
                 self.push(&[
                     b"RESTORE",
                     &key.name,
@@ -154,7 +159,10 @@ impl Replay<'_> {
             Item::Function(code) => translator.translate(&[b"FUNCTION", b"LOAD", &code], self),
             Item::Unsupported(kind, key) => translator.unsupported(&kind, key.as_deref()),
             Item::Aux(name, code) if name == b"lua" => self.push(&[b"SCRIPT", b"LOAD", &code]),
-            Item::Aux(..) => Ok(()),
+            Item::Aux(name, _) => {
+                self.uncertain.read_aux(&name);
+                Ok(())
+            }
         }
     }
 
@@ -188,6 +196,7 @@ impl Destination for Replay<'_> {
 
     fn push(&mut self, args: &[&[u8]]) -> anyhow::Result<()> {
         let reply = self.query(args)?;
+        self.uncertain.check_reply(args, &reply);
         // BF.MADD and BF.INSERT have a reply for each item.
         let items = reply.as_array().filter(|_| is_module_command(args[0])).unwrap_or_default();
         let error = reply.as_error().or_else(|| items.iter().find_map(Value::as_error));

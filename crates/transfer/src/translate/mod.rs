@@ -5,12 +5,16 @@
 //! | [`ttls`] | TTLs, which are [postponed](crate::postponed_ttls), and their conditions |
 //! | [`streams`] | options that only a primary may send |
 //! | [`bitmaps`] | the operators that Redis 8.2 added to BITOP |
-//! | [`modules`] | commands for documents and filters that RedisJSON or RedisBloom executes differently |
+//! | [`documents`], [`filters`] | the commands of modules, which a server may execute differently |
+//! | [`paths`], [`modules`] | the JSON paths on which servers agree; the keys of an AOF that may differ |
 //! | [`lenient`] | malformed commands that a server accepts |
 
 mod bitmaps;
+mod documents;
+mod filters;
 mod lenient;
 mod modules;
+mod paths;
 mod streams;
 mod ttls;
 
@@ -30,7 +34,12 @@ use crate::options::Import;
 use crate::postponed_ttls::postponed_in;
 use crate::progress::{LeftOut, quote_key};
 use crate::rdb::{ARRAY, MODULE, unsupported_module};
+use crate::recopy::Scope;
+use documents::JsonWrite;
+use filters::Family;
 pub(super) use modules::{Uncertain, is_module_command};
+
+const SKIPPED: &str = "a command for it was skipped";
 
 type Words<'a> = Vec<Cow<'a, [u8]>>;
 
@@ -44,6 +53,9 @@ pub(super) trait Destination {
 
     /// Executes an idempotent command after all writes so far. In the cluster this costs a commit.
     fn query(&mut self, args: &[&[u8]]) -> anyhow::Result<Value>;
+
+    /// Counts a write that is not executed, because its key will be copied again.
+    fn omit_write(&mut self) {}
 
     /// `None` if the keys will be compared with the source.
     fn uncertain(&mut self) -> Option<&mut Uncertain> {
@@ -102,6 +114,17 @@ impl Translator<'_> {
             Some(command) => self.translate_known(command.name, args, to),
             None => {
                 let kind = format!("the command {}", name.to_ascii_uppercase().escape_ascii());
+                if is_module_command(&name) && to.uncertain().is_none() {
+                    to.omit_write();
+                    self.left_out.defer(&kind, args.get(1).copied());
+                    return Ok(());
+                }
+                if is_module_command(&name) {
+                    args.get(1)
+                        .zip(to.uncertain())
+                        .into_iter()
+                        .for_each(|(key, keys)| keys.add(key, SKIPPED));
+                }
                 self.unsupported(&kind, args.get(1).copied())
             }
         }
@@ -116,6 +139,7 @@ impl Translator<'_> {
                 if let Some(kind) = self.unsupported_type(args[3]) {
                     return self.skip_result(&kind, args[1], to);
                 }
+                self.left_out.check_payload(args[1], args[3]);
                 let (value, has_late_ttls) = postponed_in(with_checksum(args[3]));
                 self.has_late_ttls.fetch_or(has_late_ttls, SeqCst);
                 let ttl = ttls::restore_ttl(args);
@@ -125,19 +149,31 @@ impl Translator<'_> {
             "geosearchstore" if is_by_polygon(args) => {
                 return self.skip_result("GEOSEARCHSTORE BYPOLYGON", args[1], to);
             }
-            // The source key may have been skipped. The old value of the destination must be removed in any case.
-            "rename" | "copy" if self.options.skip_unsupported && args[1] != args[2] && args.len() < 5 => {
-                self.send(&[b"DEL", args[2]], to)?;
+            "rename" | "renamenx" | "copy" => {
+                to.uncertain().into_iter().for_each(|keys| keys.pass_on(args[1], args[2]));
+                // The source key may have been skipped. The old value of the destination must be removed in any case.
+                if self.options.skip_unsupported && name != "renamenx" && args[1] != args[2] && args.len() < 5
+                {
+                    self.send(&[b"DEL", args[2]], to)?;
+                }
             }
-            "json.merge" if modules::merge_creates_object(args, to)? => words[0] = word("JSON.SET"),
-            "json.del" | "json.forget" => {
-                self.send(args, to)?;
-                return modules::check_deletion(args, to);
+            "json.set" => return self.write_json(JsonWrite::Set, args, to),
+            "json.mset" => return self.write_json(JsonWrite::SetMany, args, to),
+            "json.merge" => return self.write_json(JsonWrite::Merge, args, to),
+            "json.del" | "json.forget" => return self.write_json(JsonWrite::Delete, args, to),
+            "json.clear" => return self.write_json(JsonWrite::Clear, args, to),
+            "json.arrtrim" => return self.write_json(JsonWrite::Trim, args, to),
+            "json.numincrby" | "json.nummultby" => return self.write_json(JsonWrite::Arithmetic, args, to),
+            "json.strappend" => return self.write_json(JsonWrite::AppendText, args, to),
+            "json.toggle" | "json.arrappend" | "json.arrinsert" | "json.arrpop" => {
+                return self.write_json(JsonWrite::Other, args, to);
             }
-            "json.toggle" | "json.numincrby" | "json.nummultby" | "json.strappend" | "json.arrappend"
-            | "json.arrinsert" | "json.arrpop" | "json.arrtrim" => {
-                to.uncertain().into_iter().for_each(|keys| keys.check_path(args))
-            }
+            "bf.reserve" => Family::Bloom.check_reservation(args, to),
+            "cf.reserve" => Family::Cuckoo.check_reservation(args, to),
+            "bf.add" | "bf.madd" => Family::Bloom.check_creation(args[1], &[], to)?,
+            "bf.insert" => Family::Bloom.check_creation(args[1], &args[2..], to)?,
+            "cf.add" | "cf.addnx" => Family::Cuckoo.check_creation(args[1], &[], to)?,
+            "cf.insert" | "cf.insertnx" => Family::Cuckoo.check_creation(args[1], &args[2..], to)?,
             "cf.loadchunk" => to.uncertain().into_iter().for_each(|keys| keys.check_chunk(args[1], args[2])),
             "bitop" => return bitmaps::bitop(args, &mut |args| self.send(args, to)),
             "xadd" => return self.add_or_trim(args, true, to),
@@ -224,18 +260,27 @@ impl Translator<'_> {
         self.send(&[b"DEL", key], to)
     }
 
-    /// Decides whether a failed command is skipped. It may have an option that Quorate lacks, or need a key that was skipped. Errors about
-    /// the state of the cluster, such as OOM and NOPERM, are never skipped.
+    /// Handles a failed command of a running source. Returns the keys that the cut-over must check because of it.
+    pub(super) fn failed_with_source(&self, args: &[&[u8]], error: &str) -> anyhow::Result<Option<Scope>> {
+        let key = keys_of(args).next();
+        if key.is_none() || !is_about_command(error) || is_harmless(error) {
+            return self.failed(args, error).map(|()| None);
+        }
+
+        let name = args[0].to_ascii_uppercase();
+        self.left_out
+            .defer(&format!("the command {} where it fails with \"{error}\"", name.escape_ascii()), key);
+        Ok(Some(if is_module_command(&name) { Scope::Modules } else { Scope::AllKeys }))
+    }
+
+    /// Decides whether a failed command is skipped, if its keys cannot be copied again.
     pub(super) fn failed(&self, args: &[&[u8]], error: &str) -> anyhow::Result<()> {
-        // Another primary has deleted that library, or the source has replicated a BF.ADD that failed there too.
-        if matches!(error, "ERR Library not found" | "ERR non scaling filter is full") {
+        if is_harmless(error) {
             return Ok(());
         }
         let (name, key) = (args[0].to_ascii_uppercase(), keys_of(args).next());
-        let (name, code) = (name.escape_ascii(), error.split(' ').next().unwrap_or_default());
-        // Many errors of the modules have no code.
-        let may_skip = code.contains(char::is_lowercase)
-            || matches!(code, "ERR" | "WRONGTYPE" | "NOGROUP" | "BUSYGROUP" | "NOSCRIPT" | "INVALIDOBJ");
+        let name = name.escape_ascii();
+        let may_skip = is_about_command(error);
         ensure!(
             may_skip && self.options.skip_unsupported,
             "{name} {} has failed: {}{}",
@@ -244,8 +289,23 @@ impl Translator<'_> {
             if may_skip { ". Use --skip-unsupported to skip it" } else { "" }
         );
         self.left_out.record(&format!("the command {name} where it fails with \"{error}\""), key);
+        keys_of(args).for_each(|key| self.left_out.changed(key, SKIPPED));
         Ok(())
     }
+}
+
+/// Whether another primary has deleted that library, or the source has replicated a BF.ADD that failed there too.
+fn is_harmless(error: &str) -> bool {
+    matches!(error, "ERR Library not found" | "ERR non scaling filter is full")
+}
+
+/// Whether a command may have an option that Quorate lacks, or need a key that was skipped. False for errors about the state of the
+/// cluster, such as OOM and NOPERM.
+fn is_about_command(error: &str) -> bool {
+    let code = error.split(' ').next().unwrap_or_default();
+    // Many errors of the modules have no code.
+    code.contains(char::is_lowercase)
+        || matches!(code, "ERR" | "WRONGTYPE" | "NOGROUP" | "BUSYGROUP" | "NOSCRIPT" | "INVALIDOBJ")
 }
 
 fn is(arg: &[u8], word: &str) -> bool {

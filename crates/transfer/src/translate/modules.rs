@@ -1,14 +1,14 @@
-//! The commands for documents and filters whose result can differ from that on the source.
+//! The documents and filters of an AOF whose value may differ from that on the source.
 //!
-//! A live import [corrects these keys](crate::recopy) at the cut-over. An AOF has no source to compare with, so its commands are translated
-//! where that is possible, and otherwise reported.
+//! A live import [corrects such keys](crate::recopy) at the cut-over. An AOF has no source to compare with. Each of its commands is
+//! therefore known to have the same result, or its key is reported.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_resp::Value;
+use super::is;
+use crate::progress::{LeftOut, print_line, quote_key};
 
-use super::{Destination, is};
-use crate::progress::{print_line, quote_key};
+const WITHOUT_DATA: &str = "the AOF has the header of this filter from CF.LOADCHUNK, but not its data";
 
 /// Whether a command is one for JSON documents or filters, even if Quorate lacks it.
 pub(crate) fn is_module_command(name: &[u8]) -> bool {
@@ -17,47 +17,55 @@ pub(crate) fn is_module_command(name: &[u8]) -> bool {
         .any(|prefix| name.get(..prefix.len()).is_some_and(|start| is(start, prefix)))
 }
 
-/// Whether a JSON.MERGE of an AOF creates an object. RedisJSON then keeps its null members, like JSON.SET.
-pub(super) fn merge_creates_object(args: &[&[u8]], to: &mut impl Destination) -> anyhow::Result<bool> {
-    if to.uncertain().is_none() || !args[3].trim_ascii_start().starts_with(b"{") {
-        return Ok(false);
-    }
-    let found = to.query(&[b"JSON.TYPE", args[1], args[2]])?;
-    Ok(found.is_null() || found.as_array().is_some_and(<[Value]>::is_empty))
+/// The server that has written an AOF.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Writer {
+    /// The AOF has no RDB base.
+    #[default]
+    Unknown,
+    Redis,
+    /// It can also load the modules of Redis.
+    Valkey,
 }
 
-/// Records a JSON.DEL of an AOF, after its execution.
-pub(super) fn check_deletion(args: &[&[u8]], to: &mut impl Destination) -> anyhow::Result<()> {
-    let Some(keys) = to.uncertain() else { return Ok(()) };
-    keys.check_path(args);
-    for length in [b"JSON.OBJLEN", b"JSON.ARRLEN"] {
-        if to.query(&[length, args[1]])?.as_int() == Some(0)
-            && let Some(keys) = to.uncertain()
-        {
-            keys.emptied.get_or_insert_with(|| args[1].to_vec());
-        }
-    }
-    Ok(())
-}
-
-/// The keys whose value may differ from the source.
+/// The keys whose value may differ from the source. A name stands for its keys in all databases.
 #[derive(Default)]
 pub(crate) struct Uncertain {
-    /// The first key that was changed through a path that can match a value twice.
-    repeated_match: Option<Vec<u8>>,
-    /// The first document that has lost its last member or element.
-    emptied: Option<Vec<u8>>,
+    pub(super) writer: Writer,
+    /// The first reason for each key.
+    reasons: BTreeMap<Vec<u8>, &'static str>,
     /// The cuckoo filters whose header was loaded, but none of their data. Many releases of RedisBloom log only the header.
     without_data: BTreeSet<Vec<u8>>,
+    /// The filters that were created with their capacity, but with the default of another setting.
+    pub(super) with_defaults: BTreeSet<Vec<u8>>,
 }
 
 impl Uncertain {
-    /// Records a JSON write if its path may have a union, or several descendant segments.
-    pub(super) fn check_path(&mut self, args: &[&[u8]]) {
-        if let [_, key, path, ..] = args
-            && (path.contains(&b',') || path.windows(2).filter(|pair| *pair == b"..").count() > 1)
-        {
-            self.repeated_match.get_or_insert_with(|| key.to_vec());
+    /// Records an auxiliary field of the RDB base.
+    pub(crate) fn read_aux(&mut self, name: &[u8]) {
+        match name {
+            b"valkey-ver" => self.writer = Writer::Valkey,
+            b"redis-ver" if self.writer == Writer::Unknown => self.writer = Writer::Redis,
+            _ => {}
+        }
+    }
+
+    /// Records that a key may differ. `reason` is a clause about it.
+    pub(super) fn add(&mut self, key: &[u8], reason: &'static str) {
+        if !self.reasons.contains_key(key) {
+            self.reasons.insert(key.to_vec(), reason);
+        }
+    }
+
+    /// Records that a value gets another name.
+    pub(super) fn pass_on(&mut self, from: &[u8], to: &[u8]) {
+        if let Some(reason) = self.reasons.get(from) {
+            self.add(to, reason);
+        }
+        for keys in [&mut self.without_data, &mut self.with_defaults] {
+            if keys.contains(from) {
+                keys.insert(to.to_vec());
+            }
         }
     }
 
@@ -69,21 +77,27 @@ impl Uncertain {
         };
     }
 
-    pub(crate) fn warn(&self) {
-        let warn = |what: &str, key: &[u8]| {
+    /// Warns of the keys that still exist after the replay.
+    pub(crate) fn report(&self, left_out: &LeftOut, exists: impl Fn(&[u8]) -> bool) {
+        let reasons = self.reasons.iter().map(|(key, reason)| (key, *reason));
+        let all = reasons.chain(self.without_data.iter().map(|key| (key, WITHOUT_DATA)));
+        let mut has_warned = false;
+        for (key, reason) in all.filter(|(key, _)| exists(key)) {
+            left_out.changed(key, reason);
+            has_warned = true;
+        }
+        if has_warned {
+            print_line("For exact values, import an RDB file of the source instead of its AOF.");
+        }
+
+        if let Some(key) =
+            self.with_defaults.iter().find(|key| exists(key) && !self.reasons.contains_key(*key))
+        {
             print_line(format!(
-                "WARNING: the AOF {what}, such as key {}. For exact values, import an RDB file of the source",
+                "note: the AOF does not state all settings of some filters, such as key {}. They have all their items, and the default \
+                 settings even if the source had others",
                 quote_key(key)
             ));
-        };
-        if let Some(key) = &self.repeated_match {
-            warn("changes documents by paths that may match a value twice, which Quorate changes once", key);
-        }
-        if let Some(key) = &self.emptied {
-            warn("empties documents, which Quorate keeps and RedisJSON may delete", key);
-        }
-        if let Some(key) = self.without_data.first() {
-            warn("lacks the data of cuckoo filters that were loaded with CF.LOADCHUNK", key);
         }
     }
 }
