@@ -4,7 +4,9 @@
 #![no_main]
 
 use quorate_data::collection::Collection;
-use quorate_data::types::json::{Condition, Dialect, Document, Editor, Number, Path, Steps, Write, is_simple_path};
+use quorate_data::types::json::{
+    Condition, Dialect, Document, Editor, Number, Path, Steps, Write, is_simple_path,
+};
 
 fn seed_corpus() -> Vec<Vec<u8>> {
     let members = String::from_iter((0..40).map(|n| format!(r#""m{n}":[0.1,0.2,0.3,0.4,0.6],"#)));

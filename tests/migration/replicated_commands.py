@@ -23,27 +23,25 @@ def keys(r: Dice) -> Command:
     key, other = (r.key(r.choice("shlzxb"), 3) for _ in range(2))
     string, ttl = r.key("t", 4), r.choice(TTLS)
     rare = [["SWAPDB", 0, 1], ["FLUSHDB"], ["FLUSHALL", "ASYNC"], ["SCRIPT", "FLUSH"]]
-    return r.choice(
-        [
-            [r.choice(["DEL", "UNLINK", "PERSIST", "GETDEL"]), key],
-            [r.choice(["RENAME", "RENAMENX"]), key, other],
-            ["COPY", key, other, *r.maybe("DB", 1), *r.maybe("REPLACE")],
-            ["MOVE", key, 1],
-            ["PEXPIRE", r.choice([key, string]), ttl, *r.one("NX", "XX", "GT", "LT", chance=0.4)],
-            ["SET", string, r.member(), *r.maybe("PX", ttl, chance=0.6), *r.one("NX", "XX", "GET", chance=0.3)],
-            ["PSETEX", string, ttl, 1],
-            ["GETEX", string, *r.choice([["PX", ttl], ["PERSIST"]])],
-            [r.choice(["INCRBY", "INCRBYFLOAT", "APPEND", "GETSET", "SETNX", "DELIFEQ"]), string, 1],
-            ["SETRANGE", string, r.randrange(9), "x"],
-            [r.choice(["MSET", "MSETNX"]), string, 1, r.key("t", 4), 2],
-            ["RESTORE", key, r.choice([0, ttl]), b"\x00\x01v\x06\x00\x07\xe5\xa6\x32\xec\x6d\xb6\x5d", "REPLACE"],
-            ["EVAL", SCRIPT, 2, string, r.key("s"), ttl],
-            ["BITOP", r.case(r.choice(["diff", "diff1", "andor", "one"])), *(r.key("b") for _ in range(r.randint(2, 5)))],
-            [r.choice(["PFADD", "PFMERGE", "PFCOUNT"]), r.key("p", 3), r.key("p", 3)],
-            ["PUBLISH", "channel", "message"],
-            r.choice(rare) if r.random() < 0.1 else ["SCRIPT", "LOAD", SCRIPT],
-        ]
-    )
+    return r.choice([
+        [r.choice(["DEL", "UNLINK", "PERSIST", "GETDEL"]), key],
+        [r.choice(["RENAME", "RENAMENX"]), key, other],
+        ["COPY", key, other, *r.maybe("DB", 1), *r.maybe("REPLACE")],
+        ["MOVE", key, 1],
+        ["PEXPIRE", r.choice([key, string]), ttl, *r.one("NX", "XX", "GT", "LT", chance=0.4)],
+        ["SET", string, r.member(), *r.maybe("PX", ttl, chance=0.6), *r.one("NX", "XX", "GET", chance=0.3)],
+        ["PSETEX", string, ttl, 1],
+        ["GETEX", string, *r.choice([["PX", ttl], ["PERSIST"]])],
+        [r.choice(["INCRBY", "INCRBYFLOAT", "APPEND", "GETSET", "SETNX", "DELIFEQ"]), string, 1],
+        ["SETRANGE", string, r.randrange(9), "x"],
+        [r.choice(["MSET", "MSETNX"]), string, 1, r.key("t", 4), 2],
+        ["RESTORE", key, r.choice([0, ttl]), b"\x00\x01v\x06\x00\x07\xe5\xa6\x32\xec\x6d\xb6\x5d", "REPLACE"],
+        ["EVAL", SCRIPT, 2, string, r.key("s"), ttl],
+        ["BITOP", r.case(r.choice(["diff", "diff1", "andor", "one"])), *(r.key("b") for _ in range(r.randint(2, 5)))],
+        [r.choice(["PFADD", "PFMERGE", "PFCOUNT"]), r.key("p", 3), r.key("p", 3)],
+        ["PUBLISH", "channel", "message"],
+        r.choice(rare) if r.random() < 0.1 else ["SCRIPT", "LOAD", SCRIPT],
+    ])
 
 
 def field_ttls(r: Dice) -> Command:
@@ -51,16 +49,14 @@ def field_ttls(r: Dice) -> Command:
     key, ttl, names = r.key("e", 2), r.choice(TTLS), r.sample("abcd", r.randint(1, 3))
     fields, pairs = ["FIELDS", len(names), *names], ["FIELDS", len(names), *(word for name in names for word in (name, r.choice([1, "px"])))]
     conditions = r.choice([[], ["NX"], ["XX"], ["GT"], ["LT"], ["XX", "GT"], ["XX", "LT"]])
-    return r.choice(
-        [
-            ["HSET", key, *pairs[2:]],
-            ["HSETEX", key, *r.options(r.choice([["PX", ttl], ["KEEPTTL"], []]), r.one("FNX", "FXX", "NX", "XX", chance=0.3), pairs)],
-            *[["HPEXPIRE", key, ttl, *r.options(conditions, fields)]] * 3,
-            ["HGETEX", key, *r.options(r.choice([["PX", ttl], ["PERSIST"]]), fields)],
-            [r.choice(["HPERSIST", "HGETDEL"]), key, *fields],
-            [r.choice(["HINCRBY", "HINCRBYFLOAT", "HSETNX"]), key, names[0], 1],
-        ]
-    )
+    return r.choice([
+        ["HSET", key, *pairs[2:]],
+        ["HSETEX", key, *r.options(r.choice([["PX", ttl], ["KEEPTTL"], []]), r.one("FNX", "FXX", "NX", "XX", chance=0.3), pairs)],
+        *[["HPEXPIRE", key, ttl, *r.options(conditions, fields)]] * 3,
+        ["HGETEX", key, *r.options(r.choice([["PX", ttl], ["PERSIST"]]), fields)],
+        [r.choice(["HPERSIST", "HGETDEL"]), key, *fields],
+        [r.choice(["HINCRBY", "HINCRBYFLOAT", "HSETNX"]), key, names[0], 1],
+    ])
 
 
 def is_reproducible(words: list[bytes]) -> bool:

@@ -2,7 +2,7 @@
 //!
 //! Clients may write to both sides meanwhile. A key that differs is therefore rechecked three times before it is reported.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::thread::sleep;
 use std::time::Duration;
@@ -18,6 +18,8 @@ use crate::options::Compare;
 use crate::progress::{ProgressMeter, print_line, quote_key};
 
 const BATCH_KEYS: u64 = 500;
+/// How often a batch of samples is refilled, because RANDOMKEY has repeated keys.
+const SAMPLE_ROUNDS_MAX: usize = 32;
 /// When this many keys appear to differ, they are rechecked after each of the delays below.
 const SUSPECTS_MAX: usize = 20_000;
 const RECHECK_DELAYS_MS: [u64; 3] = [20, 200, 800];
@@ -181,11 +183,21 @@ pub(crate) fn run(
     Ok(all.differences)
 }
 
+/// Draws up to `count` distinct keys.
 fn random_keys(conn: &mut Connection, db: u64, count: u64) -> anyhow::Result<Vec<Vec<u8>>> {
-    let mut commands = Commands::in_db(db);
-    (0..count).for_each(|_| commands.push(&[b"RANDOMKEY"]));
-    let replies = conn.with_retries(|client| commands.send(client))?;
-    Ok(replies[1..].iter().filter_map(Value::as_bytes).map(<[u8]>::to_vec).collect())
+    let mut keys = BTreeSet::new();
+    for _ in 0..SAMPLE_ROUNDS_MAX {
+        let missing = count - keys.len() as u64;
+        if missing == 0 {
+            break;
+        }
+
+        let mut commands = Commands::in_db(db);
+        (0..missing).for_each(|_| commands.push(&[b"RANDOMKEY"]));
+        let replies = conn.with_retries(|client| commands.send(client))?;
+        keys.extend(replies[1..].iter().filter_map(Value::as_bytes).map(<[u8]>::to_vec));
+    }
+    Ok(Vec::from_iter(keys))
 }
 
 pub(crate) fn exist(conn: &mut Connection, db: u64, keys: &[&[u8]]) -> anyhow::Result<Vec<bool>> {
