@@ -230,6 +230,7 @@ def with_checksum(unchecked):
     return unchecked[:-8] + struct.pack("<Q", crc)
 
 
+@pytest.mark.extended
 def test_a_comparison_sees_what_the_decoder_drops_and_a_failed_command_is_copied(node, other, tmp_path):
     send(other, [*(["JSON.SET", key, "$", text] for key, text in LOSSY.items()), "JSON.SET power $ 8", "JSON.SET created $ [0.5]"])
     dumps = {key: with_checksum(payload("ReJSON-RL", 3, text)) for key, text in LOSSY.items()}
