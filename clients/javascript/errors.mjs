@@ -1,1 +1,3 @@
+import "./lib/modules.mjs";
+
 export * from "./lib/errors.cjs";

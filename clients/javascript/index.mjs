@@ -1,4 +1,6 @@
 // The entry point for `import`. It lists the same modules as index.cjs.
+import "./lib/modules.mjs";
+
 export * from "./lib/cache.cjs";
 export * from "./lib/connect.cjs";
 export * from "./lib/errors.cjs";

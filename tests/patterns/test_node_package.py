@@ -14,6 +14,7 @@ from cluster import REPOSITORY, Cluster, Node, eventually
 
 HERE = Path(__file__).parent
 TSC = REPOSITORY / "tests" / "dashboard" / "node_modules" / ".bin" / "tsc"
+ESBUILD = TSC.with_name("esbuild")
 pytestmark = pytest.mark.xdist_group("node_package")
 
 BOTH_FORMATS = """
@@ -52,6 +53,31 @@ module.exports = connect(process.env.ADDRESS).then((db) => {
     return { queue };
 });
 """
+
+BUNDLED = """
+async function main() {
+    const db = await connect(process.env.ADDRESS);
+    const queue = new Queue(db, `bundled${process.pid}`);
+    const worker = queue.worker((job) => 2 * job.data);
+    const result = await (await queue.submit(4)).result();
+    await worker.close();
+    db.disconnect();
+    if (result !== 8) throw new Error(`the result is ${result}`);
+    try {
+        queue.worker({ processes: "tasks.mjs" });
+    } catch (error) {
+        if (error.message.includes("out of the bundle")) return;
+    }
+    throw new Error("a bundle has no program for child processes");
+}
+main();
+"""
+IMPORTS = {
+    "import": 'import { Queue, connect } from "quorate";',
+    "require": 'const { Queue, connect } = require("quorate");',
+    "files": """import { Queue } from "./node_modules/quorate/clients/javascript/queue.mjs";
+                import { connect } from "./node_modules/quorate/clients/javascript/connect.mjs";""",
+}
 
 JEST = """
 const { Queue, connect } = require("quorate");
@@ -106,6 +132,29 @@ def test_jest_needs_no_configuration(node: Node, application: Application, tmp_p
     run(application.directory, jest / "node_modules" / ".bin" / "jest", ADDRESS=f"127.0.0.1:{node.port}", TMPDIR=str(tmp_path))
 
 
+@pytest.mark.extended_except("import-esm-*")
+@pytest.mark.parametrize(
+    "imports, format, flag",
+    [
+        ("import", "esm", "--external:ioredis"),
+        ("files", "esm", "--external:ioredis"),
+        ("require", "esm", "--external:ioredis"),
+        ("import", "cjs", "--external:ioredis"),
+        ("require", "cjs", "--external:ioredis"),
+        ("import", "cjs", "--minify"),
+    ],
+)
+def test_a_bundle_runs(imports: str, format: str, flag: str, node: Node, application: Application, tmp_path: Path) -> None:
+    (application.directory / "bundled.js").write_text(IMPORTS[imports] + BUNDLED)
+    bundle = tmp_path / ("bundle.mjs" if format == "esm" else "bundle.cjs")
+    run(application.directory, ESBUILD, "bundled.js", "--bundle", f"--format={format}", "--platform=node", flag, f"--outfile={bundle}")
+
+    # The bundle finds ioredis, and no other package.
+    (tmp_path / "node_modules").mkdir()
+    (tmp_path / "node_modules" / "ioredis").symlink_to(REPOSITORY / "node_modules" / "ioredis")
+    run(tmp_path, "node", bundle, ADDRESS=f"127.0.0.1:{node.port}")
+
+
 def test_the_installed_command_serves_a_commonjs_module(node: Node, application: Application) -> None:
     (application.directory / "commonjs_tasks.js").write_text(COMMONJS_TASKS)
     command = ["node_modules/.bin/quorate-worker", "commonjs_tasks.js", "--processes"]
@@ -117,7 +166,7 @@ def test_the_installed_command_serves_a_commonjs_module(node: Node, application:
     assert worker.wait(30) == 0
 
 
-@pytest.mark.parametrize("program", ["connections.mjs", "handlers.mjs"])
+@pytest.mark.parametrize("program", ["connections.mjs", "handlers.mjs", "transactions.mjs"])
 def test_scenarios(program: str, node: Node, application: Application) -> None:
     shutil.copy(HERE / "programs" / "support.mjs", application.directory)
     scenarios = application.start(HERE / "programs" / program, [node])

@@ -1,6 +1,7 @@
 // Parses the addresses of nodes. Not part of the public interface.
 "use strict";
-const { unescape } = require("node:querystring");
+const { load } = require("./modules.cjs");
+const { unescape } = load("node:querystring");
 
 /** @typedef {{ host: string, port: number }} Address */
 

@@ -1,7 +1,9 @@
 // A worker's claim on one job. Not part of the public interface: handlers see it as a `Job`.
 "use strict";
 const { PermanentError } = require("./errors.cjs");
-const { recorded, startRecording } = require("./transactions.cjs");
+const { checkReturned } = require("./options.cjs");
+const { START_WITHIN_MS } = require("./protocol.cjs");
+const { Recording } = require("./recording.cjs");
 
 /** @typedef {[number, Buffer, Buffer, number, number, Buffer?, Buffer?, number?, number?]} Delivery An element of the reply to QPOP. */
 
@@ -20,8 +22,9 @@ class Claim {
     /** @type {{ value: any } | undefined} */
     #data;
     // Most jobs need no transaction and no signal, and creating either costs more than a short job.
-    /** @type {import("ioredis").ChainableCommander | undefined} */
-    openTransaction;
+    /** @type {Recording | undefined} */
+    #recording;
+    #hasReturned = false;
     /** @type {AbortController | undefined} */
     #abort;
     isLost = false;
@@ -31,6 +34,8 @@ class Claim {
     isCounted;
     /** The time at which the handler was called. */
     started = 0;
+    /** The time at which a reply has last shown the claim in a queue that is not paused. */
+    confirmed = -Infinity;
 
     /** @param {Context} context @param {Delivery} delivery @param {number} requested The time at which QPOP was sent. */
     constructor(context, delivery, requested) {
@@ -53,6 +58,10 @@ class Claim {
         this.mustConfirm = Number(mustConfirm) === 1;
     }
 
+    get isOutdated() {
+        return performance.now() - this.confirmed >= START_WITHIN_MS;
+    }
+
     get delivery() {
         return this.#delivery;
     }
@@ -66,29 +75,37 @@ class Claim {
     }
 
     get transaction() {
-        return (this.openTransaction ??= startRecording(this.#context.db));
+        this.#recording ??= new Recording(this.#context.db);
+        if (this.#hasReturned) this.#recording.close();
+        return this.#recording.transaction;
     }
 
     get signal() {
         return (this.#abort ??= new AbortController()).signal;
     }
 
-    /** @param {unknown} value */
-    progress(value) {
+    /** It is bound, because a handler can take it out of the job: `({ data, progress }) => …`. @param {unknown} value */
+    progress = (value) => {
         const stored = (async () => void (await this.#context.storeProgress(this, this.#context.serializer.serialize(value))))();
         // A handler need not await it, and the cancellation of its job must not end the process with an unhandled rejection.
         stored.catch(() => {});
         return stored;
+    };
+
+    /** Ends the time in which the handler can add commands. */
+    closeTransaction() {
+        this.#hasReturned = true;
+        this.#recording?.close();
     }
 
     /** The commands that the handler has added to the transaction. */
     commands() {
-        return this.openTransaction ? recorded(this.openTransaction) : [];
+        return this.#recording?.recorded() ?? [];
     }
 
     /** A handler such as `job => job.transaction.incr(key)` has no result. @param {any} returned */
     resultOf(returned) {
-        return returned === this.openTransaction ? undefined : returned;
+        return this.#recording?.isTransaction(returned) ? undefined : checkReturned(returned);
     }
 
     /** @param {Error} [reason] */

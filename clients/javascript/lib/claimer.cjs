@@ -1,6 +1,7 @@
 // Claims jobs on a connection of its own, so that a retry gets the jobs of a lost reply. Not part of the public interface.
 "use strict";
-const { randomUUID } = require("node:crypto");
+const { load } = require("./modules.cjs");
+const { randomUUID } = load("node:crypto");
 const { BLOCK_MS, BlockingConnection } = require("./blocking_connection.cjs");
 const { isReply, isTransportError, isUnsupported, optionWords } = require("./protocol.cjs");
 const { endsWithin } = require("./timing.cjs");

@@ -1,7 +1,9 @@
 // A client that knows several nodes, and moves to another one when its node fails.
 "use strict";
-const { Redis } = require("ioredis");
+const { load } = require("./modules.cjs");
+const { Redis } = load("ioredis");
 const { parseNodes } = require("./addresses.cjs");
+const { announceToChild } = require("./definitions.cjs");
 const { Nodes } = require("./nodes.cjs");
 const { warnUnknown } = require("./options.cjs");
 const { isReply, isUnavailable } = require("./protocol.cjs");
@@ -38,6 +40,7 @@ async function connect(nodes, { discover = true, ...options } = {}) {
     if (isTls) options.tls ||= {};
 
     const known = new Nodes(addresses);
+    if (discover) known.inherit();
     /** @type {Error | undefined} */
     let cause;
     class Client extends Quorate {
@@ -51,6 +54,7 @@ async function connect(nodes, { discover = true, ...options } = {}) {
     for (let attempt = 1; ; attempt++) {
         try {
             const db = await Client.open({ ...DEFAULTS, ...options, ...settings, ...known.choose() });
+            announceToChild(db);
             if (discover) await known.discover(db);
             return db;
         } catch (/** @type {any} */ error) {

@@ -1,6 +1,7 @@
 // Finds the queues and the handlers of an application. Not part of the public interface.
 "use strict";
-const { pathToFileURL } = require("node:url");
+const { load } = require("./modules.cjs");
+const { pathToFileURL } = load("node:url");
 
 /** @import { Handler } from "./worker.cjs" */
 /** @typedef {Map<string, import("./task.cjs").Task>} Tasks */
@@ -8,8 +9,11 @@ const { pathToFileURL } = require("node:url");
 
 /** The key of the Definition in a queue, its tasks and its worker options. The worker command may be from another copy of the package. */
 const DEFINITION = Symbol.for("quorate.definition");
-/** It is set on `process` in a child process of a worker. */
+/** It is set on `process` in a child process of a worker. Its `observe` takes the clients of the application. */
 const IS_CHILD = Symbol.for("quorate.child");
+
+/** Lets a child process of a worker observe a new client. Elsewhere, it does nothing. @param {import("ioredis").Redis} db */
+const announceToChild = (db) => /** @type {any} */ (process)[IS_CHILD]?.observe?.(db);
 
 /** @param {any} value @returns {Definition | undefined} */
 const definitionOf = (value) => value?.[DEFINITION];
@@ -38,6 +42,7 @@ function handlerFor(tasks, fallback, name) {
 
 exports.DEFINITION = DEFINITION;
 exports.IS_CHILD = IS_CHILD;
+exports.announceToChild = announceToChild;
 exports.definitionOf = definitionOf;
 exports.moduleUrl = moduleUrl;
 exports.loadModule = loadModule;

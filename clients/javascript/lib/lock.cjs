@@ -1,10 +1,12 @@
 // A distributed lock that renews itself and has a fencing token.
 "use strict";
-const { clearTimeout, setTimeout } = require("node:timers");
+const { load } = require("./modules.cjs");
+const { clearTimeout, setTimeout } = load("node:timers");
 const { LockLost } = require("./errors.cjs");
 const { waitForLock } = require("./lock_waiters.cjs");
-const { checkHandler, warnUnknown } = require("./options.cjs");
+const { checkHandler, checkReturned, warnUnknown } = require("./options.cjs");
 const { isStaleToken } = require("./protocol.cjs");
+const { Recording } = require("./recording.cjs");
 const { commit } = require("./transactions.cjs");
 
 /** @typedef {{ ttl?: number, timeout?: number }} LockOptions `ttl` defaults to 30 s. Without `timeout` the wait has no limit. With 0 there is one attempt. */
@@ -57,8 +59,15 @@ class Lock {
      * @param {(transaction: import("ioredis").ChainableCommander) => unknown} build
      */
     async transaction(build) {
+        const recording = new Recording(this.#db, { returnsReplies: true });
+        try {
+            checkReturned(await build(recording.transaction));
+        } finally {
+            recording.close();
+        }
+
         const transaction = this.#db.multi();
-        await build(transaction);
+        for (const command of recording.commands()) /** @type {any} */ (transaction).sendCommand(command);
         const replies = await commit(transaction.call("EXTEND", this.name, this.token, 0)).catch((error) => Promise.reject(this.#explain(error)));
         return replies.slice(0, -1);
     }

@@ -1,7 +1,7 @@
 // The nodes that a client knows, and the choice among them for all its connections. Not part of the public interface.
 "use strict";
 const { addressKey, parseClusterNodes } = require("./addresses.cjs");
-const { isClosed } = require("./protocol.cjs");
+const { isClosed, isReply } = require("./protocol.cjs");
 const { StallDetector, sideConnection } = require("./stall_detector.cjs");
 const { endsWithin } = require("./timing.cjs");
 
@@ -11,6 +11,20 @@ const { endsWithin } = require("./timing.cjs");
 /** After this time, a given address that has failed is preferred to the discovered ones again. */
 const FAILURE_MEMORY_MS = 60_000;
 const DISCOVERY_TIMEOUT_MS = 2000;
+
+/** @typedef {{ discovered: Address[], ids: Set<string> }} Discovery What a client has learned about its cluster. */
+
+/**
+ * The discoveries of this process, by given address, and those of the worker whose child it is. A child's given addresses may have failed.
+ * They are on `process`, because the worker command may be from another copy of the package than the application.
+ * @type {{ own: Map<string, Discovery>, inherited: Map<string, Discovery> }}
+ */
+const discoveries = (/** @type {any} */ (process)[Symbol.for("quorate.discoveries")] ??= { own: new Map(), inherited: new Map() });
+
+/** With `announce-mode standalone`, a node lists its cluster only for the second command. @param {Redis} db */
+function listNodes(db) {
+    return db.call("CLUSTER", "NODES").catch((error) => (isReply(error, /^ERR /) ? db.call("QUORATE", "STATUS", "NODES") : Promise.reject(error)));
+}
 
 class Nodes {
     #given;
@@ -27,6 +41,12 @@ class Nodes {
     /** @param {Address[]} given */
     constructor(given) {
         this.#given = given;
+    }
+
+    /** In a child process, starts with the nodes that the worker has discovered. */
+    inherit() {
+        const known = this.#given.map((address) => discoveries.inherited.get(addressKey(address))).find(Boolean);
+        if (known) [this.#discovered, this.#ids] = [known.discovered.filter((address) => !this.#isGiven(address)), known.ids];
     }
 
     get hasSeveral() {
@@ -81,9 +101,13 @@ class Nodes {
 
     /** After an error, such as NOPERM, the known addresses stay. @param {Redis} db */
     async #ask(db) {
-        const asked = db.call("CLUSTER", "NODES").then((reply) => {
-            const others = parseClusterNodes(String(reply), db.stream.remoteAddress ?? "")
-                .filter(({ address, isSource }) => !this.#isGiven(address) && !(isSource && this.#isGiven(db.options)));
+        const asked = listNodes(db).then((reply) => {
+            const listed = parseClusterNodes(String(reply), db.stream.remoteAddress ?? "")
+                .filter(({ isSource }) => !(isSource && this.#isGiven(db.options)));
+            const discovery = { discovered: listed.map(({ address }) => address), ids: new Set(listed.map(({ id }) => id)) };
+            if (listed.length > 0) for (const address of this.#given) discoveries.own.set(addressKey(address), discovery);
+
+            const others = listed.filter(({ address }) => !this.#isGiven(address));
             if (others.length > 0) [this.#discovered, this.#ids] = [others.map(({ address }) => address), new Set(others.map(({ id }) => id))];
         });
         await endsWithin(asked, DISCOVERY_TIMEOUT_MS).catch(() => {});
@@ -93,7 +117,7 @@ class Nodes {
     async #verify(db) {
         while (this.#isDiscovered(db.options)) {
             const side = sideConnection(db);
-            const id = side.call("CLUSTER", "NODES").then((reply) => /^(\S+) \S+ myself/m.exec(String(reply))?.[1], () => undefined);
+            const id = listNodes(side).then((reply) => /^(\S+) \S+ myself/m.exec(String(reply))?.[1], () => undefined);
             const isKnown = (await endsWithin(id, Math.max(db.options.connectTimeout ?? 0, DISCOVERY_TIMEOUT_MS))) && this.#ids.has((await id) ?? "");
             side.disconnect();
             if (isClosed(db)) throw new Error("Connection is closed.");
@@ -115,3 +139,4 @@ class Nodes {
 }
 
 exports.Nodes = Nodes;
+exports.discoveries = discoveries;

@@ -1,6 +1,7 @@
 // Checks of the arguments of public functions. Not part of the public interface.
 "use strict";
-const { types } = require("node:util");
+const { load } = require("./modules.cjs");
+const { types } = load("node:util");
 
 /** @type {Set<string>} */
 const warned = new Set();
@@ -19,6 +20,12 @@ function checkHandler(handler) {
     if (typeof handler !== "function" || types.isGeneratorFunction(handler)) throw new TypeError("a handler must be a function, and not a generator");
 }
 
+/** A wrapper can hide a generator function from `checkHandler`. @template T @param {T} returned */
+function checkReturned(returned) {
+    if (types.isGeneratorObject(returned)) throw new TypeError("the handler has returned a generator, whose code has not run");
+    return returned;
+}
+
 /** @param {number | undefined} timeLimit */
 function checkTimeLimit(timeLimit) {
     if (timeLimit !== undefined && !(timeLimit > 0)) throw new RangeError("timeLimit must be positive");
@@ -26,4 +33,5 @@ function checkTimeLimit(timeLimit) {
 
 exports.warnUnknown = warnUnknown;
 exports.checkHandler = checkHandler;
+exports.checkReturned = checkReturned;
 exports.checkTimeLimit = checkTimeLimit;

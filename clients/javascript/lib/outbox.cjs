@@ -1,6 +1,8 @@
 // Sends the commands of a worker in one pipeline per turn of the event loop. Not part of the public interface.
 "use strict";
-const { BATCH_JOBS_MAX, isTransportError, isUnsupported } = require("./protocol.cjs");
+const { load } = require("./modules.cjs");
+const { setImmediate: nextTurn } = load("node:timers/promises");
+const { BATCH_JOBS_MAX, asObject, isRefusal, isReply, isTransportError, isUnsupported } = require("./protocol.cjs");
 const { execute } = require("./transactions.cjs");
 
 /** @import { Word } from "./protocol.cjs" */
@@ -19,6 +21,12 @@ class Outbox {
     #requests = [];
     /** False if the cluster version or the user's permissions allow no batches. */
     #mayBatch = true;
+    /** False if the user lacks the permission for QINFO. */
+    #mayCheckPause = true;
+    /** @type {Promise<void> | undefined} */
+    #nextTurn;
+    /** @type {Promise<boolean> | undefined} The reply to the QINFO that the next flush sends. */
+    #pauseCheck;
 
     /** @param {import("ioredis").Redis} db @param {string} queue @param {number} visibilityTimeout */
     constructor(db, queue, visibilityTimeout) {
@@ -33,7 +41,26 @@ class Outbox {
         return new Promise((resolve, reject) => this.#requests.push({ name, args, resolve, reject }));
     }
 
+    /** Its callers continue together, so their commands share a batch. */
+    nextTurn() {
+        return (this.#nextTurn ??= nextTurn().then(() => (this.#nextTurn = undefined)));
+    }
+
+    /** Whether the queue is paused. The callers of one tick share a command. */
+    isPaused() {
+        if (!this.#mayCheckPause) return Promise.resolve(false);
+        return (this.#pauseCheck ??= this.send("QINFO", []).then(
+            (reply) => Number(asObject(reply)?.paused) === 1,
+            (error) => {
+                if (isTransportError(error) || isRefusal(error)) throw error;
+                this.#mayCheckPause = !isReply(error, /^NOPERM/);
+                return false;
+            },
+        ));
+    }
+
     #flush() {
+        this.#pauseCheck = undefined;
         const starts = this.#requests.filter(({ name }) => name === "QSTART");
         let requests = this.#requests.splice(0).filter(({ name }) => name !== "QSTART");
         while (starts.length > 0) this.#sendStarts(starts.splice(0, BATCH_JOBS_MAX));

@@ -1,6 +1,7 @@
 // Encodes the result or the error of a handler, for the server and for the parent process. Not part of the public interface.
 "use strict";
-const { inspect, types } = require("node:util");
+const { load } = require("./modules.cjs");
+const { inspect, types } = load("node:util");
 const { PermanentError, RetryAfter } = require("./errors.cjs");
 const { isError, optionWords } = require("./protocol.cjs");
 

@@ -1,8 +1,10 @@
 // The child processes of a worker. Each runs child.cjs, and one job at a time. Not part of the public interface.
 "use strict";
-const { fork } = require("node:child_process");
-const v8 = require("node:v8");
+const { load } = require("./modules.cjs");
+const { fork } = load("node:child_process");
+const v8 = load("node:v8");
 const { IS_CHILD, moduleUrl } = require("./definitions.cjs");
+const { discoveries } = require("./nodes.cjs");
 const { describeFailure, restoreFailure } = require("./outcomes.cjs");
 const { json } = require("./serializers.cjs");
 const { endsWithin } = require("./timing.cjs");
@@ -20,6 +22,15 @@ function inheritedOptions() {
     return process.execArgv.filter((word, at, all) => !takesValue.test(word.split("=")[0]) && !takesValue.test(all[at - 1]) && !/^--inspect/.test(word));
 }
 
+/** The path of child.cjs, which a bundle does not contain. */
+function childProgram() {
+    try {
+        return require.resolve("./child.cjs");
+    } catch (cause) {
+        throw new Error("processes needs the files of the quorate package: keep the package out of the bundle", { cause });
+    }
+}
+
 class Child {
     #process;
     #serializer;
@@ -33,11 +44,11 @@ class Child {
     timeLimits = new Map();
     isAlive = true;
 
-    /** @param {string} url @param {Settings} settings */
-    constructor(url, { queue, serializer, keepResults }) {
+    /** @param {string} program @param {string} url @param {Settings} settings */
+    constructor(program, url, { queue, serializer, keepResults }) {
         this.#serializer = serializer;
         // In a process group of its own, the child gets no signal that is meant for the worker, and can be killed with its descendants.
-        this.#process = fork(require.resolve("./child.cjs"), process.argv.slice(2), {
+        this.#process = fork(program, process.argv.slice(2), {
             detached: process.platform !== "win32", execArgv: inheritedOptions(), serialization: "advanced", stdio: ["ignore", "inherit", "inherit", "ipc"],
         });
         this.#process.on("message", (message) => this.#receive(message));
@@ -47,7 +58,8 @@ class Child {
             this.kill();
             this.#pending?.reject(error);
         });
-        this.ready = this.#request({ type: "load", url, queue, keepResults, isJson: serializer === json, parent: process.pid }).then((reply) => {
+        const settings = { url, queue, keepResults, isJson: serializer === json, parent: process.pid, discovered: discoveries.own };
+        this.ready = this.#request({ type: "load", ...settings }).then((reply) => {
             [this.timeLimits, this.#clones] = [reply.timeLimits, reply.clones];
         });
     }
@@ -122,6 +134,7 @@ class Child {
 }
 
 class ProcessPool {
+    #program = childProgram();
     #url;
     #settings;
     /** @type {Set<Child>} */
@@ -143,7 +156,7 @@ class ProcessPool {
     /** Returns an idle child, or starts one. */
     async acquire() {
         for (let child; (child = this.#idle.pop()); ) if (child.isAlive) return child;
-        const child = new Child(this.#url, this.#settings);
+        const child = new Child(this.#program, this.#url, this.#settings);
         this.#children.add(child);
         child.exited.then(() => this.#children.delete(child));
         await child.ready.catch((error) => {

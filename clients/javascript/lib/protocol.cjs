@@ -1,12 +1,17 @@
 // Conversions between JavaScript and the server's commands, replies and errors. Not part of the public interface.
 "use strict";
-const { types } = require("node:util");
-const { Command } = require("ioredis");
+const { load } = require("./modules.cjs");
+const { types } = load("node:util");
+const { Command } = load("ioredis");
 
 /** @typedef {string | number | Buffer} Word */
 
 /** The most jobs that one command accepts. */
 const BATCH_JOBS_MAX = 1000;
+/** A worker starts a job only within this time after a reply has shown that its queue is not paused. */
+const START_WITHIN_MS = 100;
+/** `pause` waits this long, so that those starts have happened when it returns. The difference allows for the delay of the reply. */
+const PAUSE_MS = 250;
 
 /** The name and the value of each option that is defined. @param {Record<string, Word | undefined>} values @returns {Word[]} */
 const optionWords = (values) => Object.entries(values).flatMap(([name, value]) => (value === undefined ? [] : [name, value]));
@@ -56,6 +61,8 @@ const isTransportError = (error) =>
 const isClosed = (db) => db.status === "end" || db["manuallyClosing"] === true;
 
 exports.BATCH_JOBS_MAX = BATCH_JOBS_MAX;
+exports.START_WITHIN_MS = START_WITHIN_MS;
+exports.PAUSE_MS = PAUSE_MS;
 exports.optionWords = optionWords;
 exports.asObject = asObject;
 exports.callBuffer = callBuffer;

@@ -1,11 +1,13 @@
 // A job queue, as producers and operators use it.
 "use strict";
+const { load } = require("./modules.cjs");
+const { setTimeout: sleep } = load("node:timers/promises");
 const { DEFINITION } = require("./definitions.cjs");
 const { JobFailed, JobNotFound, QuorateError, TimeoutError } = require("./errors.cjs");
 const { JobHandle } = require("./job_handle.cjs");
 const { Call, JobInfo } = require("./jobs.cjs");
 const { warnUnknown } = require("./options.cjs");
-const { asObject, callBuffer, isClosed, isTransportError, optionWords } = require("./protocol.cjs");
+const { PAUSE_MS, asObject, callBuffer, isClosed, isTransportError, optionWords } = require("./protocol.cjs");
 const { waitForJob } = require("./result_waiters.cjs");
 const { json } = require("./serializers.cjs");
 const { createTask } = require("./task.cjs");
@@ -235,8 +237,10 @@ class Queue {
         return Number(await this.#db.call("QJOB", "RETRY", this.name, id));
     }
 
+    /** Pauses the queue. It returns after 250 ms, when the workers have stopped starting the jobs that they have claimed. */
     async pause() {
         await this.#db.call("QJOB", "PAUSE", this.name, "*");
+        await sleep(PAUSE_MS);
     }
 
     async resume() {

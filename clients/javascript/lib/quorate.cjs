@@ -15,8 +15,9 @@
 //   again. The caller gets the error if an earlier attempt may have been executed, or if a later write has been executed.
 // - `duplicate()` returns a plain Redis. Open another client instead.
 "use strict";
-const { Buffer } = require("node:buffer");
-const { Command, Redis } = require("ioredis");
+const { load } = require("./modules.cjs");
+const { Buffer } = load("node:buffer");
+const { Command, Redis } = load("ioredis");
 
 /** The server remembers this many numbers of a session, counted back from the highest one. */
 const WINDOW = 256;

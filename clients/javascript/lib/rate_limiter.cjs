@@ -1,6 +1,7 @@
 // A rate limiter that all processes share. It uses the generic cell rate algorithm of CL.THROTTLE.
 "use strict";
-const { setTimeout: sleep } = require("node:timers/promises");
+const { load } = require("./modules.cjs");
+const { setTimeout: sleep } = load("node:timers/promises");
 const { TimeoutError } = require("./errors.cjs");
 const { warnUnknown } = require("./options.cjs");
 

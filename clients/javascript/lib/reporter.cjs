@@ -3,7 +3,7 @@
 const { failureWords, reasonOf } = require("./outcomes.cjs");
 const { Outbox } = require("./outbox.cjs");
 const { asObject, isClosed, isError, isRefusal, isReply, isStaleToken, isTransportError, isUnsupported } = require("./protocol.cjs");
-const { Backoff } = require("./timing.cjs");
+const { Backoff, trackArrival } = require("./timing.cjs");
 const { WatchConflict, execute, replay, supportsAtomic } = require("./transactions.cjs");
 const { currentWatch, multiAfter, trackWatch } = require("./watch.cjs");
 
@@ -53,6 +53,16 @@ class Reporter {
             // The claim may have expired while the reply was delayed, for example by a blocked event loop.
             if (!isHeld || performance.now() - sent < Math.max(this.#visibilityTimeout, 1000)) return isHeld;
         }
+    }
+
+    /** Returns false if the queue is paused, or if a claim that has been started is gone. @param {Claim} claim */
+    async confirm(claim) {
+        // The claims that a blocking handler has delayed ask in one batch.
+        await this.#outbox.nextTurn();
+        const arrival = trackArrival();
+        const [isHeld, isPaused] = await Promise.all([claim.phase !== "starting" || this.start(claim), this.#retry(() => this.#outbox.isPaused())]);
+        claim.confirmed = arrival();
+        return isHeld && !isPaused;
     }
 
     /** Makes one attempt to extend a claim. Returns false if it is gone. @param {Claim} claim */

@@ -3,8 +3,9 @@
 // IDs cannot be added to a blocked QWAIT. The first connection blocks for up to a second. The second covers the remaining IDs with short
 // waits, until the first takes them over.
 "use strict";
-const { clearTimeout, setTimeout } = require("node:timers");
-const { setImmediate: nextTurn } = require("node:timers/promises");
+const { load } = require("./modules.cjs");
+const { clearTimeout, setTimeout } = load("node:timers");
+const { setImmediate: nextTurn } = load("node:timers/promises");
 const { BLOCK_MS, BlockingConnection } = require("./blocking_connection.cjs");
 const { BATCH_JOBS_MAX, isClosed, isTransportError } = require("./protocol.cjs");
 const { mapPerClient } = require("./shared.cjs");

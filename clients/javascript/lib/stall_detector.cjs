@@ -6,9 +6,12 @@
 // - A reply is overdue by `socketTimeout`, after the time for which its command may block.
 // - While a connection waits, the node does not answer PING on a separate connection. It answers that even without a quorum.
 "use strict";
-const { clearInterval, setInterval } = require("node:timers");
-const { Redis } = require("ioredis");
+const { load } = require("./modules.cjs");
+const { clearInterval, setInterval } = load("node:timers");
+const ioredis = load("ioredis");
 const { addressKey } = require("./addresses.cjs");
+
+/** @import { Redis } from "ioredis" */
 
 const TICKS_PER_TIMEOUT = 40;
 /** Fractions of `socketTimeout`. By default, a client leaves a stalled node within 5 s, in time to renew a lock of 10 s. */
@@ -39,7 +42,7 @@ function blockingTime({ name, args }) {
 function sideConnection(db) {
     const timeouts = { connectTimeout: 0, disconnectTimeout: 0, socketTimeout: undefined, commandTimeout: undefined };
     const handshake = { enableReadyCheck: false, disableClientInfo: true, enableOfflineQueue: true, monitor: false, connectionName: undefined };
-    return new Redis(/** @type {{}} */ ({ ...db.options, ...timeouts, ...handshake, retryStrategy: null })).on("error", () => {});
+    return new ioredis.Redis(/** @type {{}} */ ({ ...db.options, ...timeouts, ...handshake, retryStrategy: null })).on("error", () => {});
 }
 
 /** Sends PING to one node at intervals. An error is an answer too. */

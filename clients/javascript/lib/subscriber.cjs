@@ -1,16 +1,18 @@
 // A durable subscriber of a stream. Its writes and its position change in one transaction.
 "use strict";
-const { setTimeout: sleep } = require("node:timers/promises");
+const { load } = require("./modules.cjs");
+const { setTimeout: sleep } = load("node:timers/promises");
 const { BLOCK_MS, BlockingConnection } = require("./blocking_connection.cjs");
 const { EntriesLost } = require("./errors.cjs");
-const { checkHandler, warnUnknown } = require("./options.cjs");
+const { checkHandler, checkReturned, warnUnknown } = require("./options.cjs");
 const { asObject, isClosed, isReply, isStaleToken, isTransportError, isUnavailable } = require("./protocol.cjs");
+const { Recording } = require("./recording.cjs");
 const { Backoff } = require("./timing.cjs");
-const { execute, recorded, replay, startRecording } = require("./transactions.cjs");
+const { execute, replay } = require("./transactions.cjs");
 const { currentWatch, multiAfter, trackWatch } = require("./watch.cjs");
 
 /**
- * The commands added to `transaction` take effect exactly once. Do not execute it.
+ * The commands added to `transaction` take effect exactly once. `exec` throws.
  * @typedef {{ entries: { id: string, fields: Record<string, string> }[], transaction: import("ioredis").ChainableCommander }} Batch
  */
 
@@ -98,9 +100,14 @@ class Subscriber {
             .catch((error) => Promise.reject(isReply(error, /^LOST/) ? new EntriesLost(error.message) : error));
         if (reply === null) return false;
         const [first, last, entries] = /** @type {[string, string, [string, unknown][]]} */ (reply);
-        const transaction = startRecording(this.#db);
-        if (entries.length > 0) await handler({ entries: entries.map(([id, fields]) => ({ id, fields: asObject(fields) })), transaction });
-        const failed = (await this.#commit(recorded(transaction), [first, last], own !== undefined)).find(([error]) => error);
+        const recording = new Recording(this.#db);
+        const batch = { entries: entries.map(([id, fields]) => ({ id, fields: asObject(fields) })), transaction: recording.transaction };
+        try {
+            if (entries.length > 0) checkReturned(await handler(batch));
+        } finally {
+            recording.close();
+        }
+        const failed = (await this.#commit(recording.recorded(), [first, last], own !== undefined)).find(([error]) => error);
         if (failed) throw failed[0];
         return true;
     }

@@ -1,7 +1,9 @@
 // Backoff and timeouts. Not part of the public interface.
 "use strict";
-const { clearTimeout, setImmediate, setTimeout } = require("node:timers");
-const { setTimeout: sleep } = require("node:timers/promises");
+const { load } = require("./modules.cjs");
+const { performance: loopClock } = load("node:perf_hooks");
+const { clearTimeout, setImmediate, setTimeout } = load("node:timers");
+const { setTimeout: sleep } = load("node:timers/promises");
 
 /** Exponential backoff with jitter. */
 class Backoff {
@@ -33,5 +35,15 @@ function endsWithin(promise, ms) {
     });
 }
 
+/**
+ * Call it when a request is sent. The returned function gives a time that is not after the arrival of the reply, which may have waited in the
+ * socket while the event loop was busy.
+ */
+function trackArrival() {
+    const { active } = loopClock.eventLoopUtilization();
+    return () => performance.now() - (loopClock.eventLoopUtilization().active - active);
+}
+
 exports.Backoff = Backoff;
 exports.endsWithin = endsWithin;
+exports.trackArrival = trackArrival;

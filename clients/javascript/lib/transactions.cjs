@@ -1,6 +1,7 @@
-// Executes transactions, and records them so that they can be sent again or from another process. Not part of the public interface.
+// Executes transactions, also from recorded commands. Not part of the public interface.
 "use strict";
-const { Command } = require("ioredis");
+const { load } = require("./modules.cjs");
+const { Command } = load("ioredis");
 const { isUnsupported } = require("./protocol.cjs");
 
 /** @import { ChainableCommander, Redis } from "ioredis" */
@@ -20,25 +21,6 @@ async function supportsAtomic(db) {
     const isSupported = await db.call("ATOMIC").then(() => true, (error) => (isUnsupported(error) ? false : Promise.reject(error)));
     atomicSupport.set(db, { isSupported, expires: performance.now() + PROBE_INTERVAL_MS });
     return isSupported;
-}
-
-/** A transaction for a handler to fill. @param {Redis} db @returns {ChainableCommander} */
-function startRecording(db) {
-    return Object.assign(db.multi(), {
-        exec() {
-            throw new TypeError("do not execute this transaction: it is committed when the handler returns");
-        },
-    });
-}
-
-/** The commands after MULTI. @param {any} transaction @returns {RecordedCommand[]} */
-function recorded(transaction) {
-    return transaction._queue.slice(1).map((/** @type {any} */ { name, args, callback, resolve }) => {
-        if (callback) resolve("QUEUED");
-        // The node may not have loaded a script of `defineCommand`.
-        const script = name === "evalsha" && transaction._shaToScript[args[0]];
-        return script ? ["eval", [script.lua, ...args.slice(1)]] : [name, args];
-    });
 }
 
 /** Adds recorded commands, whose keys already have the client's `keyPrefix`. @param {ChainableCommander} transaction @param {RecordedCommand[]} commands */
@@ -65,8 +47,6 @@ async function execute(transaction) {
 exports.PROBE_INTERVAL_MS = PROBE_INTERVAL_MS;
 exports.WatchConflict = WatchConflict;
 exports.supportsAtomic = supportsAtomic;
-exports.startRecording = startRecording;
-exports.recorded = recorded;
 exports.replay = replay;
 exports.commit = commit;
 exports.execute = execute;

@@ -1,6 +1,7 @@
 // Keeps a handler's transaction from being executed without its WATCH. Not part of the public interface.
 "use strict";
-const { Command } = require("ioredis");
+const { load } = require("./modules.cjs");
+const { Command } = load("ioredis");
 
 /** @import { ChainableCommander, Redis } from "ioredis" */
 /** @typedef {{ socket?: unknown, first: number, last: number }} Watch The socket of the first WATCH, and the times of the first and the last. */
@@ -41,7 +42,7 @@ function multiAfter(db, watch) {
     const transaction = /** @type {any} */ (db.multi());
     if (!watch) return transaction;
     const { sendCommand } = transaction;
-    transaction.sendCommand = (/** @type {Command} */ command) => {
+    transaction.sendCommand = (/** @type {import("ioredis").Command} */ command) => {
         if (command.name === "exec") {
             command.toWritable = (socket) => {
                 const isWatched = db.stream === watch.socket;

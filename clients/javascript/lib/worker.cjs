@@ -2,9 +2,11 @@
 //
 // One connection of its own waits in QPOP. Acknowledgements and renewals use the application's client.
 // A claim uses no attempt until QSTART, which the worker sends once the job has a free slot.
+// If a claim has waited, the worker asks with QINFO whether the queue has been paused meanwhile.
 "use strict";
-const { clearInterval, clearTimeout, setInterval, setTimeout } = require("node:timers");
-const { setImmediate: nextTurn } = require("node:timers/promises");
+const { load } = require("./modules.cjs");
+const { clearInterval, clearTimeout, setInterval, setTimeout } = load("node:timers");
+const { setImmediate: nextTurn } = load("node:timers/promises");
 const { BLOCK_MS } = require("./blocking_connection.cjs");
 const { Claim } = require("./claim.cjs");
 const { Claimer } = require("./claimer.cjs");
@@ -17,7 +19,7 @@ const { BATCH_JOBS_MAX, isClosed } = require("./protocol.cjs");
 const { Reporter } = require("./reporter.cjs");
 const { json } = require("./serializers.cjs");
 const { untilSignal } = require("./signals.cjs");
-const { Backoff, endsWithin } = require("./timing.cjs");
+const { Backoff, endsWithin, trackArrival } = require("./timing.cjs");
 
 /** @import { Child } from "./process_pool.cjs" */
 
@@ -35,7 +37,7 @@ const { Backoff, endsWithin } = require("./timing.cjs");
  * @property {number | undefined} maxAttempts Unknown before cluster version 8.
  * @property {Date} due
  * @property {number} token The fencing token of this claim.
- * @property {import("ioredis").ChainableCommander} transaction Its commands take effect exactly once, with the acknowledgement. Do not execute it.
+ * @property {import("ioredis").ChainableCommander} transaction Its commands take effect exactly once, with the acknowledgement. `exec` throws.
  * @property {AbortSignal} signal Aborted when the job is cancelled, exceeds its time limit or loses its claim. The handler should return early.
  * @property {(value: unknown) => Promise<void>} progress Stores the progress, which `Queue.job` reports. It can have up to 4 KiB.
  */
@@ -75,6 +77,9 @@ const ABORT_GRACE_MS = 100;
 /** The time for which `close` waits for the replies that no job depends on. */
 const CLOSE_REPLY_MS = 2000;
 
+/** The number of handlers that all workers have started or seen return. They share the event loop. */
+let handlerEvents = 0;
+
 /**
  * Calls a handler for the jobs of a queue. A job completes when its handler returns. An error fails the attempt.
  * @template [Data=any]
@@ -105,6 +110,7 @@ class Worker {
     #lastShortJob = -Infinity;
     /** @type {(() => void)[]} They wait for a change of the claims. */
     #waiters = [];
+    #lastRenewal = performance.now();
     #loop;
     #renewal;
     #prefetchTimer;
@@ -247,9 +253,12 @@ class Worker {
                     this.#pool.release(await this.#pool.acquire());
                     continue;
                 }
+                const arrival = trackArrival();
                 const { deliveries, requested } = await this.#claimer.claim(count, this.#pool?.hasTasks ?? this.#tasks.size > 0);
+                const arrived = arrival();
                 for (const delivery of deliveries ?? []) {
                     const claim = new Claim(this.#context, delivery, requested);
+                    claim.confirmed = arrived;
                     this.#claims.add(claim);
                     this.#prefetched.push(claim);
                 }
@@ -277,7 +286,12 @@ class Worker {
     #mayRunAtOnce(claim) {
         const [now, { visibilityTimeout, prefetch }] = [performance.now(), this.#options];
         if (now - claim.requested >= Math.min(visibilityTimeout / 2, BLOCK_MS + PREFETCH_MS_MAX)) return false;
-        return claim.isCounted || (!claim.mustConfirm && prefetch > 0 && now - this.#lastShortJob < PREFETCH_MS_MAX);
+        if (claim.isOutdated) return false;
+        return claim.isCounted || (!claim.mustConfirm && prefetch > 0 && this.#areJobsShort());
+    }
+
+    #areJobsShort() {
+        return performance.now() - this.#lastShortJob < PREFETCH_MS_MAX;
     }
 
     /** Takes a slot, and starts the attempt. @param {Claim} claim */
@@ -289,8 +303,15 @@ class Worker {
             child = await this.#pool?.acquire();
             if (this.#isClosing) claim.lose();
             else if (!this.#mayRunAtOnce(claim)) {
-                claim.phase = "starting";
-                if (!(await this.#reporter.start(claim))) claim.lose();
+                await this.#start(claim);
+                // The last check and the call of the handler are one synchronous step, so no other handler can block in between.
+                while (claim.isOutdated && !claim.isLost) {
+                    const eventsBefore = handlerEvents;
+                    if (!(await this.#reporter.confirm(claim))) claim.lose();
+                    await this.#takeTurn();
+                    // If no handler has caused the delay, a new reply would be no more recent.
+                    if (handlerEvents === eventsBefore) break;
+                }
             }
         } catch (error) {
             this.#report(error);
@@ -302,6 +323,21 @@ class Worker {
             if (child) this.#pool?.release(child);
             this.#giveBack(claim);
         }
+    }
+
+    /** @param {Claim} claim */
+    async #start(claim) {
+        // This check comes first, because only a job that has not started keeps its place when it returns to the queue.
+        if (claim.isOutdated && !(await this.#reporter.confirm(claim))) return claim.lose();
+
+        claim.phase = "starting";
+        if (!(await this.#reporter.start(claim))) return claim.lose();
+        await this.#takeTurn();
+    }
+
+    /** A handler that may block gets its own turn of the event loop, so the outcome of the one before it is sent first. */
+    #takeTurn() {
+        return this.#pool || this.#areJobsShort() ? undefined : nextTurn();
     }
 
     /** Runs the handler, and reports its outcome. @param {Claim} claim @param {Child} [child] */
@@ -335,6 +371,7 @@ class Worker {
         const limit = child?.timeLimits.get(claim.task) ?? this.#tasks.get(claim.task)?.timeLimit ?? this.#options.timeLimit;
         const started = (claim.started = performance.now());
         claim.phase = "running";
+        handlerEvents++;
         if (!claim.isCounted) this.#lateStart ??= setTimeout(() => this.#countLongJobs(), SHORT_JOB_MS);
         try {
             let returned = child ? child.run(claim) : handlerFor(this.#tasks, this.#handler, claim.task)(claim);
@@ -348,8 +385,16 @@ class Worker {
             return claim.resultOf(await returned);
         } finally {
             claim.phase = "finishing";
+            claim.closeTransaction();
+            handlerEvents++;
             if (child) this.#pool?.release(child);
+
             const now = performance.now();
+            // Handlers that block one after the other delay the timer, and the replies to earlier renewals.
+            if (now - this.#lastRenewal > this.#options.visibilityTimeout / 3) {
+                this.#renewing.clear();
+                this.#renewAll();
+            }
             if (now - started < SHORT_JOB_MS) this.#shortJobs++;
             this.#lastShortJob = now - started < SHORT_JOB_MS ? now : -Infinity;
         }
@@ -361,7 +406,8 @@ class Worker {
     }
 
     #renewAll() {
-        const old = performance.now() - this.#options.visibilityTimeout / 3;
+        this.#lastRenewal = performance.now();
+        const old = this.#lastRenewal - this.#options.visibilityTimeout / 3;
         for (const claim of this.#claims) if (claim.phase === "running" ? !claim.isLost : claim.requested < old) this.#renew(claim);
         // A client can be closed without an event.
         if (this.#isClosing) this.#wake();

@@ -26,9 +26,9 @@ class Lock(BaseLock[redis.Redis]):
     @contextlib.contextmanager
     def transaction(self) -> Iterator[redis.client.Pipeline]:
         """A transaction that runs at the end of the block if the lock is still held. Otherwise it changes nothing and raises LockLost."""
-        with self._client.db.pipeline() as transaction:
-            yield transaction
-            run(self._commit(transaction))
+        with self._record() as recording, recording.pipeline:
+            yield recording.guard()
+            run(self._commit(recording))
 
     def __enter__(self) -> Lock:
         self._check_entry(self.acquire(self._timeout))

@@ -19,7 +19,7 @@ class Job(BaseJob):
 
     @property
     def transaction(self) -> redis.client.Pipeline:
-        """The commands added to it take effect exactly once, together with the acknowledgement. Do not execute it."""
+        """The commands added to it take effect exactly once, together with the acknowledgement. `execute` raises TypeError."""
         transaction: redis.client.Pipeline = self._open_transaction()
         return transaction
 

@@ -237,6 +237,38 @@ def test_dependent_jobs_are_added_together_or_not_at_all(app):
     assert (app.job("a"), app.job("c")) == ({}, {})
 
 
+@pytest.mark.extended_except("sync-inline", "node-inline")
+@in_both_modes
+def test_no_job_starts_after_pause_has_returned(app, mode):
+    # With attempts to spare, short jobs are prefetched and start without a round trip.
+    before, after = ([f"{name}{number}" for number in range(count)] for name, count in (("before", 20), ("after", 10)))
+    for ids, task in ((before, "count"), (["pause"], "pause"), (after, "count")):
+        app.add_all(dict.fromkeys(ids, {"transaction": False}), task, tries=3)
+    app.worker(*mode)
+    app.finished("pause")
+    eventually(lambda: not app.jobs("taken"), "the prefetched jobs have returned")
+    assert app.runs() == [*before, "pause"]
+
+    app.node.call("QJOB", "RESUME", app.work, "*")
+    assert {app.finished(job_id)["tries"] for job_id in after} == {1}
+    # The jobs have kept their order.
+    assert app.runs() == [*before, "pause", *after]
+
+
+@pytest.mark.extended_except("node")
+@pytest.mark.parametrize("app", ["asyncio", "node"], indirect=True)
+def test_a_claim_is_confirmed_again_after_another_handler_has_blocked(app):
+    app.add_all(dict.fromkeys("ab", {"block": 0.5}), "execute")
+    app.worker("--concurrency", 2)
+    app.wait_event("a")
+    app.node.call("QJOB", "ABORT", app.work, "b")
+    has_started = "b" in app.runs()
+
+    app.add("c")
+    app.finished("c")
+    assert app.runs() == ["a", "c"] or has_started
+
+
 # Identity and results.
 
 

@@ -97,6 +97,7 @@ declare class Queue<Data = any, Result = any> {
     }): Promise<number>;
     /** Requeues a dead-letter job. Returns the number of jobs that changed. `*` stands for up to 10,000 jobs. @param {string} id */
     retry(id: string): Promise<number>;
+    /** Pauses the queue. It returns after 250 ms, when the workers have stopped starting the jobs that they have claimed. */
     pause(): Promise<void>;
     resume(): Promise<void>;
 }

@@ -21,7 +21,7 @@ export type SubscriberOptions = {
     match?: [field: string, pattern: string];
 };
 /**
- * The commands added to `transaction` take effect exactly once. Do not execute it.
+ * The commands added to `transaction` take effect exactly once. `exec` throws.
  * @typedef {{ entries: { id: string, fields: Record<string, string> }[], transaction: import("ioredis").ChainableCommander }} Batch
  */
 /**

@@ -29,7 +29,7 @@ export type Job<Data = any> = {
      */
     token: number;
     /**
-     * Its commands take effect exactly once, with the acknowledgement. Do not execute it.
+     * Its commands take effect exactly once, with the acknowledgement. `exec` throws.
      */
     transaction: import("ioredis").ChainableCommander;
     /**

@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Sequence
 from typing import Any
 
 import redis
 
-from .protocol import RAW, Command, Line, is_unsupported, keep_watch
+from .protocol import RAW, Command, Line, is_unsupported, keep_watch, name_of, text, words
 from .runtime import Runtime
 
 # An upgrade or a new permission is noticed after this time.
 _FEATURE_SECONDS = 10
+
+# The flags of the commands that the server has described. They are the same on all servers.
+_command_flags: dict[str, set[str]] = {}
 
 
 class Client:
@@ -59,6 +62,25 @@ class Client:
                 raise reply
             self._features[probe[0]] = (is_supported, time.monotonic() + _FEATURE_SECONDS)
         return is_supported
+
+    async def is_write(self, args: Sequence[Any]) -> bool:
+        """Whether a command changes data or sends a message."""
+        name, line = name_of(args), words(args)
+        if name in ("once", "publish", "spublish"):
+            return True
+        flags = await self._flags(name)
+        # A command such as XGROUP has its flags on its subcommands.
+        if not flags and len(line) > 1:
+            flags = await self._flags(f"{name}|{str(text(line[1])).lower()}")
+        return "write" in flags
+
+    async def _flags(self, name: str) -> set[str]:
+        if name not in _command_flags:
+            [description] = await self.idempotent("COMMAND INFO", name)
+            if not description:
+                return set()
+            _command_flags[name] = {text(flag) for flag in description[2]}
+        return _command_flags[name]
 
 
 class Transaction:

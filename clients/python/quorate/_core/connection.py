@@ -138,12 +138,24 @@ class NodeConnection:
         self._is_established = True
 
     async def _cluster_nodes(self) -> str:
-        await self.runtime.resolve(self._base.send_command("CLUSTER", "NODES", check_health=False))
         try:
-            return text(await self.runtime.resolve(self._base.read_response(disconnect_on_error=False)))
+            try:
+                return await self._ask("CLUSTER", "NODES")
+            except redis.ResponseError as error:
+                # With `announce-mode standalone`, a node lists its cluster only for this command.
+                if error_code(error) != "ERR":
+                    raise
+            return await self._ask("QUORATE", "STATUS", "NODES")
         # The user may lack the permission, or authenticate later.
         except (redis.ResponseError, redis.AuthenticationError, redis.BusyLoadingError):
             return ""
+
+    async def _ask(self, *line: str) -> str:
+        await self.runtime.resolve(self._base.send_command(*line, check_health=False))
+        try:
+            return text(await self.runtime.resolve(self._base.read_response(disconnect_on_error=False)))
+        except (redis.ResponseError, redis.AuthenticationError, redis.BusyLoadingError):
+            raise
         except BaseException as error:
             self._report(error)
             await self.runtime.resolve(self._base.disconnect(nowait=True))

@@ -5,8 +5,9 @@ from __future__ import annotations
 import dataclasses
 import functools
 import inspect
+import threading
 import traceback
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 import redis
@@ -15,7 +16,8 @@ from ..errors import PermanentError, RetryAfter
 from ..serializers import Serializer
 from .client import Client, Transaction
 from .protocol import Line, is_backpressure, is_transport_error, log, ms, options, pauses, text
-from .runtime import Cancel, Runtime
+from .recording import Recording, result_of
+from .runtime import Runtime
 
 _DELAY_SECONDS_MAX = 366 * 86_400
 _RESULT_BYTES_MAX = 1 << 20
@@ -41,7 +43,11 @@ class BaseJob:
         self.max_attempts: int | None = max_attempts
         self.is_lost = False
         """True once the worker no longer has the claim, as after a cancellation or the time limit. The handler should return early."""
+        self._recording: Recording | None = None
         self._transaction: Any = None
+        self._has_returned = False
+        # The threads of a handler must get the same transaction.
+        self._opening = threading.Lock()
 
     @functools.cached_property
     def data(self) -> Any:
@@ -52,9 +58,19 @@ class BaseJob:
             raise PermanentError(f"the payload cannot be deserialized: {error}") from error
 
     def _open_transaction(self) -> Any:
-        if self._transaction is None:
-            self._transaction = self._db.pipeline()
+        with self._opening:
+            if self._recording is None:
+                self._recording = Recording(Client(self._runtime, self._db))
+                self._transaction = self._recording.guard()
+                if self._has_returned:
+                    self._recording.close()
         return self._transaction
+
+    def _close_transaction(self) -> None:
+        with self._opening:
+            self._has_returned = True
+            if self._recording:
+                self._recording.close()
 
     async def _progress(self, value: Any) -> None:
         """Stores the progress, which `Queue.job` reports. It can have up to 4 KiB. The call waits while the cluster is unavailable."""
@@ -157,24 +173,29 @@ class Handlers:
     default: Callable[[Any], Any] | None
     keep_results: bool
 
-    def start(self, job: BaseJob) -> tuple[Awaitable[Outcome], Cancel]:
-        return self.client.runtime.isolate(self._run(job))
-
-    async def _run(self, job: BaseJob) -> Outcome:
+    async def run(self, job: BaseJob) -> Outcome:
         runtime, function = self.client.runtime, self.tasks[job.task].function if job.task in self.tasks else self.default
         if function is None:
             return Failure(f"unknown task {job.task}: this worker has no handler for it" if job.task else "this worker has no handler for jobs without a task")
         try:
-            result = await call_handler(runtime, function, job)
-            pipeline = job._transaction
-            # The methods of a pipeline return the pipeline, and so does `lambda job: job.transaction.incr(key)`.
-            data = self._serialize(job, None if result is pipeline else result) if self.keep_results else None
-            return Success(data, Transaction(self.client, pipeline) if pipeline is not None and (len(pipeline) or pipeline.watching) else None)
+            try:
+                result = result_of(await call_handler(runtime, function, job))
+            finally:
+                job._close_transaction()
+            transaction = self._transaction_of(job)
+            return Success(self._serialize(job, result) if self.keep_results else None, transaction)
         except BaseException as error:
             # An event loop runs its handlers in the thread that gets the signals.
             if runtime.can_cancel and isinstance(error, KeyboardInterrupt):
                 raise
             return Failure.of(error)
+
+    def _transaction_of(self, job: BaseJob) -> Transaction | None:
+        if job._recording is None:
+            return None
+        job._recording.check_complete()
+        pipeline = job._recording.pipeline
+        return Transaction(self.client, pipeline) if len(pipeline) or pipeline.watching else None
 
     @functools.cached_property
     def _encoder(self) -> Any:

@@ -13,6 +13,7 @@ from .cancellation import shield
 from .client import Client
 from .connection import check_node
 from .protocol import Deadline, block_ms, is_stale_token, log, ms
+from .recording import Recording
 from .runtime import Event, Runtime
 from .turns import Turn
 
@@ -73,10 +74,26 @@ class BaseLock(Generic[Db]):
         """A failed release must not hide the exception of the block."""
         return contextlib.suppress(*([LockLost, redis.RedisError] if kind else []))
 
-    async def _commit(self, transaction: Any) -> None:
-        transaction.execute_command("EXTEND", self.name, self.token, 0)
+    @contextlib.contextmanager
+    def _record(self) -> Iterator[Recording]:
+        recording = Recording(self._client, self._execute)
+        try:
+            yield recording
+        finally:
+            recording.close()
+
+    async def _commit(self, recording: Recording) -> None:
+        recording.close()
+        recording.check_complete()
+        await self._execute(recording.pipeline, True)
+
+    async def _execute(self, pipeline: Any, raise_on_error: bool) -> list[Any]:
+        """Executes the commands if the lock is still held, and returns their replies."""
+        # After WATCH without multi(), `execute_command` would send the check at once.
+        queue = pipeline.pipeline_execute_command if getattr(pipeline, "watching", False) else pipeline.execute_command
+        queue("EXTEND", self.name, self.token, 0)
         with self._detecting_loss(self._acquired()):
-            await self._runtime.request(transaction.execute())
+            return list(await self._runtime.request(pipeline.execute(raise_on_error=raise_on_error)))[:-1]
 
     def _acquired(self) -> _Grant:
         if self._grant is None:

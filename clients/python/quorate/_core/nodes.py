@@ -5,8 +5,9 @@ import math
 import threading
 import time
 import warnings
+import weakref
 from collections.abc import Collection, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 import redis
@@ -20,6 +21,34 @@ _AVOID_SECONDS = 30
 _DISCOVERY_SECONDS = 60
 
 _lock = PerProcess(threading.RLock)
+
+
+class Discovery(NamedTuple):
+    """What a client has learned about its cluster. A worker passes it to its child processes, whose given addresses may have failed."""
+
+    given: list[Address]
+    discovered: list[Address]
+    ids: set[str]
+    current: Address
+    learned_at: float
+
+
+_discovering: weakref.WeakSet["Nodes"] = weakref.WeakSet()
+_inherited: list[Discovery] = []
+
+
+def discoveries() -> list[Discovery]:
+    """Those of all clients of this process."""
+    with _lock.get():
+        return [Discovery(each.given, each._discovered, each._ids, each.current, each._learned_at) for each in _discovering if each._ids]
+
+
+def inherit(from_parent: list[Discovery]) -> None:
+    """Passes the discoveries of the parent process to the clients of this one, including those that it creates later."""
+    with _lock.get():
+        _inherited[:] = from_parent
+        for each in _discovering:
+            each._adopt_inherited()
 
 
 def parse_nodes(nodes: Sequence[str], known_options: Collection[str]) -> tuple[list[Address], dict[str, Any]]:
@@ -66,6 +95,26 @@ class Nodes:
         self._ids: set[str] = set()
         self._next_discovery = -math.inf if discover else math.inf
         self._failed_at: dict[Address, float] = {}
+        self._learned_at = -math.inf
+        self._adopted: Discovery | None = None
+        if discover:
+            with _lock.get():
+                _discovering.add(self)
+                self._adopt_inherited()
+
+    def _adopt_inherited(self) -> None:
+        related = [each for each in _inherited if not set(each.given).isdisjoint(self.given)]
+        newest = max(related, key=lambda each: each.learned_at, default=None)
+        if newest is None or newest == self._adopted:
+            return
+        self._adopted = newest
+
+        if newest.learned_at > self._learned_at:
+            self._discovered = [address for address in newest.given + newest.discovered if address not in self.given]
+            self._ids, self._learned_at = newest.ids, newest.learned_at
+        # The parent has left its first address, perhaps a stalled node that would cost each child a socket timeout.
+        if newest.current != newest.given[0] and newest.current in self.given + self._discovered:
+            self.current = newest.current
 
     def has_alternative(self) -> bool:
         return len(self.given) + len(self._discovered) > 1
@@ -107,5 +156,6 @@ class Nodes:
                 found.append((host, int(port)))
         self._next_discovery = time.monotonic() + _DISCOVERY_SECONDS
         if rows:
+            self._learned_at = time.monotonic()
             self._ids, self._discovered = {row[0] for row in rows}, [address for address in dict.fromkeys(found) if address not in self.given]
         return True

@@ -20,6 +20,11 @@ Command = tuple[Sequence[Any], dict[str, Any]]
 # The most jobs that one command can name.
 BATCH_MAX = 1000
 
+# A worker starts a job only within this time after a reply has shown that its queue is not paused.
+START_WITHIN_SECONDS = 0.1
+# `pause` waits this long, so that those starts have happened when it returns. The difference allows for the delay of the reply.
+PAUSE_SECONDS = 0.25
+
 # The option that makes redis-py return bytes, even with `decode_responses`.
 RAW: dict[str, Any] = {"NEVER_DECODE": True}
 

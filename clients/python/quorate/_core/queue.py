@@ -13,7 +13,7 @@ from ..jobs import JobInfo, JobOptions, NewJob, Settings, State, Step, settings_
 from ..serializers import JSON, Serializer
 from .client import Client
 from .handlers import Handler, check_handler, check_time_limit
-from .protocol import RAW, as_dict, text
+from .protocol import PAUSE_SECONDS, RAW, as_dict, text
 from .results import wait_for_result
 from .runtime import Runtime
 
@@ -134,7 +134,9 @@ class BaseQueue(Generic[Db, TaskType]):
         return int(await self._client.command("QJOB", "RETRY", self.name, job_id))
 
     async def _pause(self) -> None:
+        """Pauses the queue. It returns after 0.25 s, when the workers have stopped starting the jobs that they have claimed."""
         await self._client.command("QJOB", "PAUSE", self.name, "*")
+        await self._runtime.sleep(PAUSE_SECONDS)
 
     async def _resume(self) -> None:
         await self._client.command("QJOB", "RESUME", self.name, "*")

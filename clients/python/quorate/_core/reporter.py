@@ -13,7 +13,7 @@ from typing import Any
 
 from .client import Client
 from .handlers import RETURNED, BaseJob, Failure, Outcome, Success
-from .protocol import BATCH_MAX, Line, error_code, is_backpressure, is_stale_token, is_transport_error, log, ms, pauses
+from .protocol import BATCH_MAX, Line, as_dict, error_code, is_backpressure, is_stale_token, is_transport_error, log, ms, pauses
 
 _BATCH_BYTES = 4 << 20
 # The acknowledgements, and their forms for many jobs.
@@ -30,6 +30,7 @@ class _Report:
     line: Line
     on_reply: Callable[[bool], object]
     """Gets whether the claim was valid."""
+    checks_pause: bool = False
 
 
 class Reporter:
@@ -40,11 +41,16 @@ class Reporter:
         self._batched = dict(_BATCHED)
         self.sent_at = math.inf
         """The time of the request that is in flight."""
+        self._may_check_pause = True
+        self.is_paused = False
+        """Whether the queue was paused at the last check."""
 
-    def confirm(self, job: BaseJob, on_reply: Callable[[bool], object]) -> None:
-        """Renews a claim, and counts its attempt unless that has happened."""
-        line = ["QSTART", job.queue, self._visibility_ms, job.token] if job._uses_start else ["EXTEND", job.queue, job.token, self._visibility_ms]
-        self._add(_Report(job, line, on_reply))
+    def confirm(self, job: BaseJob, on_reply: Callable[[bool], object], *, starts: bool, checks_pause: bool) -> None:
+        """Renews a claim. With `starts`, it counts the attempt unless that has happened. With `checks_pause`, `is_paused` is current in `on_reply`."""
+        line: Line = ["EXTEND", job.queue, job.token, self._visibility_ms]
+        if starts and job._uses_start:
+            line = ["QSTART", job.queue, self._visibility_ms, job.token]
+        self._add(_Report(job, line, on_reply, checks_pause))
 
     def finish(self, job: BaseJob, outcome: Outcome, on_reply: Callable[[bool], object]) -> None:
         self._add(_Report(job, acknowledgement(job, outcome.result) if isinstance(outcome, Success) else outcome.line(job), on_reply))
@@ -101,18 +107,34 @@ class Reporter:
     async def _send(self, reports: list[_Report]) -> Exception | None:
         """Returns an error if reports have to be repeated after a pause."""
         commands, self.sent_at, error = self._merge(reports), time.monotonic(), None
+        checks_pause = self._may_check_pause and any(report.checks_pause for report in reports)
+        lines = [line for line, _ in commands] + ([["QINFO", self._queue]] if checks_pause else [])
         try:
-            replies = await self._client.batch(line for line, _ in commands)
+            replies = await self._client.batch(lines)
         except BaseException:
             for report in reports:
                 self._add(report)
             raise
         finally:
             self.sent_at = math.inf
+
+        check_error = self._note_pause(replies.pop()) if checks_pause else None
         for (line, members), reply in zip(commands, replies):
             for at, report in enumerate(members):
-                error = self._handle(report, line[0], reply[at] if isinstance(reply, list) else reply) or error
+                own_reply = reply[at] if isinstance(reply, list) else reply
+                error = self._handle(report, line[0], check_error if check_error and report.checks_pause else own_reply) or error
         return error
+
+    def _note_pause(self, reply: Any) -> Exception | None:
+        """Takes the reply to QINFO. Returns an error if the check has to be repeated."""
+        if not isinstance(reply, Exception):
+            self.is_paused = bool(as_dict(reply or []).get("paused"))
+            return None
+        if is_transport_error(reply) or is_backpressure(reply):
+            return reply
+        # A user without QINFO can still run jobs.
+        self.is_paused, self._may_check_pause = False, error_code(reply) != "NOPERM"
+        return None
 
     def _handle(self, report: _Report, command: str, reply: Any) -> Exception | None:
         job, name = report.job, report.line[0]

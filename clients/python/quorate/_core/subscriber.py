@@ -9,6 +9,7 @@ from ..errors import EntriesLost
 from .client import Client, Transaction
 from .handlers import call_handler, check_handler
 from .protocol import Line, block_ms, error_code, is_stale_token, is_unavailable, log, pauses, text
+from .recording import Recording
 from .runtime import Runtime
 
 Db = TypeVar("Db")
@@ -55,14 +56,17 @@ class BaseSubscriber(Generic[Db]):
         if (reply := await self._read(block)) is None:
             return False
         first, last, entries = reply
-        pipeline = self._client.db.pipeline()
+        recording = Recording(self._client)
         try:
             if entries:
                 pairs = [(text(entry_id), dict(zip(fields[::2], fields[1::2]))) for entry_id, fields in entries]
-                await call_handler(self._runtime, handler, self._batch_class(pairs, pipeline))
-            await self._commit(Transaction(self._client, pipeline), ["XGROUP", "ACK", self.stream, self.name, first, last], resends)
+                await call_handler(self._runtime, handler, self._batch_class(pairs, recording.guard()))
+            recording.close()
+            recording.check_complete()
+            await self._commit(Transaction(self._client, recording.pipeline), ["XGROUP", "ACK", self.stream, self.name, first, last], resends)
         finally:
-            await self._runtime.resolve(pipeline.reset())
+            recording.close()
+            await self._runtime.resolve(recording.pipeline.reset())
         return True
 
     async def _read(self, block: bool) -> Any:

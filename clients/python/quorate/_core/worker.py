@@ -30,7 +30,7 @@ from .client import Client
 from .commit import commit
 from .connection import check_node
 from .handlers import RETURNED, BaseJob, Failure, Handler, Handlers, Outcome, Success, check_handler, check_time_limit
-from .protocol import BATCH_MAX, Deadline, log, pauses
+from .protocol import BATCH_MAX, START_WITHIN_SECONDS, Deadline, log, pauses
 from .reporter import Reporter
 from .runtime import Cancel, Event, Runtime
 
@@ -73,11 +73,16 @@ class _Claim:
     job: BaseJob
     requested_at: float
     received_at: float
+    # The time of the last reply that has shown the claim in a queue that is not paused.
+    confirmed_at: float
     state: _State = _State.CLAIMED
     started_at: float = math.inf
     renew_at: float = math.inf
     cancel_at: float = math.inf
     cancel: Cancel | None = None
+
+    def is_outdated(self) -> bool:
+        return time.monotonic() - self.confirmed_at >= START_WITHIN_SECONDS
 
     def interrupt(self) -> None:
         self.job.is_lost, self.cancel_at = True, 0
@@ -125,6 +130,7 @@ class BaseWorker(Generic[Db, JobType]):
         # The number of outcomes that the server has not answered.
         self._unreported = 0
         self._is_claiming = False
+        self._last_start = -math.inf
         # A moving average of the handlers' durations.
         self._duration = math.inf
         self._has_room, self._has_jobs, self._stopping, self._closed = (self._runtime.event() for _ in range(4))
@@ -260,7 +266,7 @@ class BaseWorker(Generic[Db, JobType]):
 
     def _accept(self, replies: list[Any], requested_at: float) -> None:
         now = time.monotonic()
-        claims = [_Claim(self._make_job(reply), requested_at, now) for reply in replies]
+        claims = [_Claim(self._make_job(reply), requested_at, received_at=now, confirmed_at=now) for reply in replies]
         with self._lock:
             self._ready += claims
             self._has_jobs.set()
@@ -309,7 +315,7 @@ class BaseWorker(Generic[Db, JobType]):
 
     async def _process(self, claim: _Claim) -> None:
         job = claim.job
-        outcome: Outcome | None = await self._execute(claim) if await self._confirm(claim) else RETURNED
+        outcome: Outcome | None = await self._execute(claim)
         if self._runtime.is_cancelled():
             # The event loop is ending, and has cancelled the reporter too. The handler may be the cause, so its attempt counts.
             self._request_stop()
@@ -321,35 +327,66 @@ class BaseWorker(Generic[Db, JobType]):
             reported = None if self._are_jobs_short() else self._runtime.event()
             if self._finish(claim, outcome, reported) and reported:
                 await reported.wait()
-        if job._transaction is not None:
+        if job._recording is not None:
             with contextlib.suppress(redis.RedisError):
-                await self._runtime.resolve(job._transaction.reset())
+                await self._runtime.resolve(job._recording.pipeline.reset())
 
     async def _confirm(self, claim: _Claim) -> bool:
         """Returns whether the handler may start."""
         job, now = claim.job, time.monotonic()
-        is_fresh = now - claim.requested_at < self._visibility_timeout / 3
+        is_fresh = now - claim.requested_at < self._visibility_timeout / 3 and not claim.is_outdated()
         if is_fresh and not job._uses_start:
             claim.renew_at = now + self._renewal
         elif is_fresh and not job._must_confirm and self._prefetch and self._are_jobs_short():
             # The acknowledgement counts the attempt, unless the job is still running by then.
             claim.renew_at = now + _SHORT_SECONDS
         else:
-            answered = self._runtime.event()
-            self._renew(claim, answered)
-            await answered.wait()
+            await self._ask_to_start(claim)
         with self._lock:
             if job.is_lost:
                 return False
-            claim.state, claim.started_at = _State.RUNNING, time.monotonic()
+            claim.state = _State.RUNNING
+            claim.started_at = self._last_start = time.monotonic()
             return True
 
+    async def _ask_to_start(self, claim: _Claim) -> None:
+        """Marks the job as lost if its claim has ended or its queue is paused."""
+        # This check comes first, because only a job that has not started keeps its place when it returns to the queue.
+        if claim.is_outdated():
+            await self._ask(claim, starts=False, checks_pause=True)
+        await self._ask(claim, starts=True, checks_pause=False)
+
+        while claim.is_outdated() and not claim.job.is_lost:
+            await self._ask(claim, starts=True, checks_pause=True)
+            # Another handler may have blocked the event loop since the reply. If none has started, a new reply would be no more recent.
+            if self._last_start < claim.confirmed_at:
+                return
+
+    async def _ask(self, claim: _Claim, *, starts: bool, checks_pause: bool) -> None:
+        if not claim.job.is_lost:
+            answered = self._runtime.event()
+            self._renew(claim, answered, starts=starts, checks_pause=checks_pause)
+            await answered.wait()
+
+    async def _confirm_and_run(self, claim: _Claim) -> Outcome:
+        """No other task runs between the confirmation and the handler."""
+        return await self._handlers.run(claim.job) if await self._confirm(claim) else RETURNED
+
     async def _execute(self, claim: _Claim) -> Outcome:
-        execution, claim.cancel = (self._pool or self._handlers).start(claim.job)
+        if self._pool is None:
+            execution, claim.cancel = self._runtime.isolate(self._confirm_and_run(claim))
+        elif await self._confirm(claim):
+            execution, claim.cancel = self._pool.start(claim.job)
+        else:
+            return RETURNED
         try:
             outcome = await execution
         except (Exception, asyncio.CancelledError) as error:
             outcome = Failure.of(error)
+        if claim.started_at == math.inf:
+            claim.cancel = None
+            return RETURNED
+
         # A handler that blocks the event loop also blocks the timer.
         if not self._pool:
             outcome = self._overrun(claim, time.monotonic()) or outcome
@@ -387,11 +424,16 @@ class BaseWorker(Generic[Db, JobType]):
 
     # Timers
 
-    def _renew(self, claim: _Claim, answered: Event | None = None) -> None:
+    def _renew(self, claim: _Claim, answered: Event | None = None, *, starts: bool = True, checks_pause: bool = False) -> None:
         def on_reply(is_valid: bool) -> None:
             with self._lock:
-                if is_valid:
-                    claim.renew_at = sent + self._renewal
+                if is_valid and checks_pause and self._reporter.is_paused:
+                    claim.job.is_lost = True
+                elif is_valid:
+                    # A renewal by the timer would start the claim.
+                    claim.renew_at = sent + self._renewal if starts else math.inf
+                    if checks_pause:
+                        claim.confirmed_at = time.monotonic()
                 # A renewal can cross the acknowledgement.
                 elif claim.state in (_State.CLAIMED, _State.RUNNING) and not claim.job.is_lost:
                     log.warning("job %s of %s is no longer claimed by this worker", claim.job.id, self.queue)
@@ -400,7 +442,7 @@ class BaseWorker(Generic[Db, JobType]):
                 answered.set()
 
         sent, claim.renew_at = time.monotonic(), math.inf
-        self._reporter.confirm(claim.job, on_reply)
+        self._reporter.confirm(claim.job, on_reply, starts=starts, checks_pause=checks_pause)
 
     async def _keep_time(self) -> None:
         checked_at = -math.inf

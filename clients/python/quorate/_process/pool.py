@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from socket import socket
 from typing import Any
 
+from .._core import nodes
 from .._core.client import Client, Transaction
 from .._core.handlers import BaseJob, Failure, Handlers, Outcome, Success
 from .._core.runtime import Cancel
@@ -16,7 +17,7 @@ _LENGTH_BYTES = 8
 
 
 class ProcessPool:
-    """A child gets a job as QPOP has returned it. It confirms the receipt, runs the handler, and replies with the outcome."""
+    """A child gets a job as QPOP has returned it, and the known nodes. It confirms the receipt, runs the handler, and replies with the outcome."""
 
     def __init__(self, client: Client, handlers: Handlers, make_job: Callable[[Any], BaseJob]) -> None:
         self._client, self._runtime, self._handlers, self._make_job = client, client.runtime, handlers, make_job
@@ -54,7 +55,7 @@ class ProcessPool:
         try:
             if job.is_lost:
                 child.kill()
-            await self._send(child.channel, job._reply)
+            await self._send(child.channel, (job._reply, nodes.discoveries()))
             has_started = await self._receive(child.channel)
             outcome, commands = await self._receive(child.channel)
             # Either this or `kill` gets the child, so a late kill cannot hit the next job.
@@ -82,9 +83,11 @@ class ProcessPool:
         self._runtime.forget_connections(self._client.db)
         with contextlib.suppress(EOFError, ConnectionError):
             while True:
-                job = self._make_job(await self._receive(channel))
+                reply, discoveries = await self._receive(channel)
+                nodes.inherit(discoveries)
+                job = self._make_job(reply)
                 await self._send(channel, True)
-                outcome = await self._handlers.start(job)[0]
+                outcome = await self._runtime.isolate(self._handlers.run(job))[0]
                 flush_output()
                 await self._send(channel, self._portable(outcome))
 

@@ -22,9 +22,10 @@ class Lock(BaseLock[redis.asyncio.Redis]):
     @contextlib.asynccontextmanager
     async def transaction(self) -> AsyncIterator[redis.asyncio.client.Pipeline]:
         """A transaction that runs at the end of the block if the lock is still held. Otherwise it changes nothing and raises LockLost."""
-        async with self._client.db.pipeline() as transaction:
-            yield transaction
-            await self._commit(transaction)
+        with self._record() as recording:
+            async with recording.pipeline:
+                yield recording.guard()
+                await self._commit(recording)
 
     async def __aenter__(self) -> Lock:
         self._check_entry(await self.acquire(self._timeout))

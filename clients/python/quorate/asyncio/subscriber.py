@@ -14,7 +14,7 @@ from ._runtime import ASYNCIO
 
 @dataclasses.dataclass(frozen=True)
 class Batch:
-    """Entries as pairs of an ID and the fields. The commands added to `transaction` take effect exactly once. Do not execute it."""
+    """Entries as pairs of an ID and the fields. The commands added to `transaction` take effect exactly once. `execute` raises TypeError."""
 
     entries: list[tuple[str, dict[Any, Any]]]
     transaction: redis.asyncio.client.Pipeline

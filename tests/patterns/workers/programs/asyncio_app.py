@@ -56,6 +56,12 @@ async def execute(job: Job) -> None:
 
 
 @work.task
+async def pause(job: Job) -> None:
+    await run(job)
+    await work.pause()
+
+
+@work.task
 async def fail(job: Job) -> None:
     await run(job)
     errors = {"permanent": quorate.PermanentError("no such address"), "later": quorate.RetryAfter(1800, "busy"), "exit": SystemExit("exit")}

@@ -46,6 +46,11 @@ work.task("execute", async (job) => {
     for (const line of commands) job.transaction.call(...line.map((word) => (word === "TOKEN" ? job.token : word)));
 });
 
+work.task("pause", async (job) => {
+    await run(job);
+    await work.pause();
+});
+
 work.task("fail", async (job) => {
     await run(job);
     const errors = { permanent: new PermanentError("no such address"), later: new RetryAfter(1800_000, "busy"), exit: "exit" };

@@ -54,6 +54,12 @@ def execute(job: Job) -> None:
 
 
 @work.task
+def pause(job: Job) -> None:
+    run(job)
+    work.pause()
+
+
+@work.task
 def fail(job: Job) -> None:
     run(job)
     errors = {"permanent": quorate.PermanentError("no such address"), "later": quorate.RetryAfter(1800, "busy"), "exit": SystemExit("exit")}

@@ -1,0 +1,183 @@
+"""Each form that a user of redis-py may write on the transaction of a job, a subscriber or a lock either works or raises an error."""
+
+import textwrap
+
+import pytest
+import redis
+from cluster import PATIENCE
+from test_python_package import both, quorate
+from test_wrappers import node, relay, shared  # noqa: F401
+
+INCREMENT = "return redis.call('INCR', KEYS[1])"
+
+# The body of a handler, and the value of the key `k` after the commit. The synchronous handlers lack the words `async` and `await`.
+WORKING = {
+    "t.incr(k)": 1,
+    "await t.incr(k).incr(k)": 2,
+    "return t.incr(k) and None": 1,
+    "return t.sadd(k + 's', 1).incr(k).hset(k + 'h', 'a', 1)": 1,
+    "t.get(k).incr(k)": 1,
+    "assert t and len(t) == 0\nt.incr(k)\nassert len(t) == 1": 1,
+    "async with t as block:\n  block.incr(k)": 1,
+    "t.incr(k)\nasync with t:\n  t.incr(k)\n  async with t:\n    t.incr(k)\nt.incr(k)": 4,
+    "t.incr(k)\ntry:\n  async with t:\n    t.incrby(k, 10)\n    raise KeyError\nexcept KeyError:\n  t.incr(k)": 2,
+    "t.incr(k)\nawait t.close()": 1,
+    "t.incrby(k, 10)\nawait t.reset()\nt.incr(k)": 1,
+    "t.multi()\nt.incr(k)": 1,
+    "t.json().set(k + 'j', '$', {})\nt.incr(k)": 1,
+    "t.select(1).set(k, 9).select(0).incr(k)": 1,
+    "await t.register_script(INCREMENT)([k])": 1,
+    "db.register_script(INCREMENT)([k], client=t)": 1,
+}
+WATCHING = {
+    "async with t:\n  await t.watch(k)\n  n = int(await t.get(k) or 0)\n  t.multi()\n  t.set(k, n + 3)": 3,
+    "await t.watch(k)\nassert await t.eval('return 7', 0) == 7\nawait t.unwatch()\nt.incr(k)": 1,
+}
+# The body of a handler, and a part of its error. None of its commands takes effect.
+REFUSED = {
+    "t.incr(k).execute()": "do not execute",
+    "try:\n  async with t:\n    t.incr(k).execute()\nexcept Exception:\n  pass": "do not execute",
+    "t.incr(k).discard()": "not available",
+    "t.incr(k).execute_command('EXEC')": "cannot contain EXEC",
+    "t.incr(k).execute_command(b'discard')": "cannot contain DISCARD",
+    "t.pipeline().incr(k)": "not available",
+    "t.json().pipeline().incr(k)": "not available",
+    "t.ft().pipeline().incr(k)": "not available",
+    "t.transaction(lambda pipeline: pipeline.incr(k))": "not available",
+    "t.lock(k)": "not available",
+    "t.immediate_execute_command('INCR', k)": "not available",
+    "t.incr(k).select(1)": "SELECT",
+    "await t.watch(k)\nawait t.incr(k)": "call multi()",
+    "await t.watch(k)\nawait t.xgroup_create(k, 'g', mkstream=True)": "call multi()",
+    "await t.watch(k)\nawait t.json().set(k, '$', 1)": "call multi()",
+    "await t.watch(k)\nawait t.eval(INCREMENT, 1, k)": "read-only",
+    "if await t.exists(k):\n  t.incr(k)": "no reply",
+    "if t.set(k, 1, nx=True):\n  pass": "no reply",
+    "if t.incr(k) == 1:\n  pass": "no reply",
+    "t.set(k, len(t.lrange(k, 0, -1)))": "no reply",
+    "t.set(k, f'{t.get(k)}')": "no reply",
+    "t.set(k, t.hgetall(k)['a'])": "no reply",
+    "for member in t.smembers(k):\n  t.incr(k)": "no reply",
+    "return t.incr(k).get(k)": "no reply",
+}
+UNAWAITED = {"t.watch(k)\nt.multi()\nt.incr(k)": "WATCH was not awaited", "await t.watch(k)\nt.incr(k)": "INCRBY was not awaited"}
+
+
+def compile_form(form, is_async, db):
+    """Returns a function of a transaction and a key."""
+    source = f"async def form(t, k):\n{textwrap.indent(form, '  ')}"
+    scope = {"db": db, "INCREMENT": INCREMENT}
+    exec(source if is_async else source.replace("async ", "").replace("await ", ""), scope)
+    return scope["form"]
+
+
+def refused_forms(run):
+    return REFUSED | (UNAWAITED if run.is_async else {})
+
+
+async def check_jobs(run, package, db, working, **options):
+    forms = working | refused_forms(run)
+    functions = [compile_form(form, run.is_async, db) for form in forms]
+    queue = package.Queue(db, "q")
+    await run(queue.add_many, [package.NewJob(n, id=f"k{n}", tries=1) for n in range(len(forms))])
+
+    worker = queue.worker(lambda job: functions[job.data](job.transaction, job.id), **options).start()
+    try:
+        for n, (form, expected) in enumerate(forms.items()):
+            try:
+                outcome = await run(queue.result, f"k{n}"), int(await run(db.get, f"k{n}") or 0)
+                assert outcome == (None, expected), form
+            except quorate.JobFailed as error:
+                assert str(expected) in error.reason and form not in working and not await run(db.exists, f"k{n}"), form
+    finally:
+        await run(worker.stop, PATIENCE)
+
+
+never_awaited = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+
+
+@never_awaited
+@both
+async def test_the_forms_in_a_job(run, package, db):
+    await check_jobs(run, package, db, WORKING | WATCHING)
+
+
+@pytest.mark.extended
+@never_awaited
+@both
+async def test_the_forms_in_a_child_process(run, package, db):
+    await check_jobs(run, package, db, WORKING, processes=True)
+
+
+@pytest.mark.extended
+@never_awaited
+@both
+async def test_the_forms_in_a_subscriber(run, package, db):
+    await run(db.xadd, "stream", {"a": 1})
+    for n, (form, expected) in enumerate((WORKING | WATCHING | refused_forms(run)).items()):
+        subscriber, function, key = package.Subscriber(db, "stream", f"s{n}"), compile_form(form, run.is_async, db), f"k{n}"
+        # A subscriber ignores the return value.
+        if form.startswith("return") and form in REFUSED:
+            continue
+        try:
+            await run(subscriber.poll, lambda batch, function=function, key=key: function(batch.transaction, key))
+            assert int(await run(db.get, key) or 0) == expected and not await run(subscriber.poll, print), form
+        except (TypeError, redis.ResponseError) as error:
+            assert form not in WORKING | WATCHING and expected in str(error), form
+            assert not await run(db.exists, key) and await run(subscriber.poll, lambda batch: None), form
+
+
+@pytest.mark.extended_except("sync")
+@both
+async def test_a_transaction_refuses_commands_after_its_end(run, package, db):
+    queue, kept = package.Queue(db, "q"), []
+
+    async def keep(job):
+        kept.append(job)
+        if job.data:
+            job.transaction.incr("n")
+
+    async with run.working(queue, keep):
+        for opens_transaction in (False, True):
+            await run(queue.result, await run(queue.add, opens_transaction))
+    await run(db.xadd, "stream", {"a": 1})
+    await run(package.Subscriber(db, "stream", "s").poll, kept.append)
+    async with run.enter(package.Lock(db, "lock")) as lock, run.enter(lock.transaction()) as of_lock:
+        pass
+
+    for transaction in (*(each.transaction for each in kept), of_lock):
+        with pytest.raises(RuntimeError, match="has ended"):
+            transaction.incr("n")
+    assert (len(kept), await run(db.get, "n")) == (3, "1")
+
+
+@both
+async def test_every_write_in_the_transaction_of_a_lock_is_fenced(run, package, db):
+    lock = package.Lock(db, "lock")
+    await run(lock.acquire)
+    async with run.enter(lock.transaction()) as transaction:
+        assert await run(transaction.incr("n").get("n").execute) == [1, "1"]
+        async with run.enter(transaction):
+            transaction.incr("n")
+    assert await run(db.get, "n") == "2"
+
+    await run(db.delete, "lock")
+    forms = {
+        "await t.incr(k).execute()": quorate.LockLost,
+        "await t.watch(k)\nt.multi()\nt.incr(k)": quorate.LockLost,
+        "await t.watch(k)\nawait t.incr(k)": TypeError,
+    }
+    for form, error in forms.items():
+        with pytest.raises(error):
+            async with run.enter(lock.transaction()) as transaction:
+                await run(compile_form(form, run.is_async, db), transaction, "n")
+    assert await run(db.get, "n") == "2"
+
+
+@pytest.mark.extended
+@never_awaited
+@both
+async def test_a_plain_client_gets_the_same_transaction(run, package, db):
+    plain = (redis.asyncio if run.is_async else redis).Redis(host="127.0.0.1", port=run.node.port, protocol=2)
+    await check_jobs(run, package, plain, WATCHING)
+    await run(plain.aclose if run.is_async else plain.close)
