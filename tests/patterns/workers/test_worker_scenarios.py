@@ -258,15 +258,17 @@ def test_no_job_starts_after_pause_has_returned(app, mode):
 @pytest.mark.extended_except("node")
 @pytest.mark.parametrize("app", ["asyncio", "node"], indirect=True)
 def test_a_claim_is_confirmed_again_after_another_handler_has_blocked(app):
-    app.add_all(dict.fromkeys("ab", {"block": 0.5}), "execute")
+    app.add_all(dict.fromkeys("ab", {"barrier": "end"}), "block")
     app.worker("--concurrency", 2)
     app.wait_event("a")
     app.node.call("QJOB", "ABORT", app.work, "b")
-    has_started = "b" in app.runs()
+    # The confirmation of a claim is valid for 100 ms.
+    time.sleep(0.1)
+    app.open_barrier("end")
 
     app.add("c")
     app.finished("c")
-    assert app.runs() == ["a", "c"] or has_started
+    assert app.runs() == ["a", "c"]
 
 
 # Identity and results.

@@ -75,6 +75,13 @@ async def crash(job: Job) -> None:
 
 
 @work.task
+async def block(job: Job) -> None:
+    record("started", job)
+    while is_blocked(job):
+        time.sleep(0.01)
+
+
+@work.task
 async def hang(job: Job) -> None:
     record("started", job)
     block_forever()

@@ -62,6 +62,13 @@ work.task("crash", (job) => {
     process.kill(process.pid, "SIGKILL");
 });
 
+work.task("block", async (job) => {
+    // It blocks the event loop only after its call has returned.
+    await null;
+    record("started", job);
+    while (!existsSync(`${APP_DIRECTORY}/${job.data.barrier}`)) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 10);
+});
+
 work.task("hang", (job) => {
     record("started", job);
     Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0);

@@ -73,6 +73,13 @@ def crash(job: Job) -> None:
 
 
 @work.task
+def block(job: Job) -> None:
+    record("started", job)
+    while is_blocked(job):
+        time.sleep(0.01)
+
+
+@work.task
 def hang(job: Job) -> None:
     record("started", job)
     block_forever()
