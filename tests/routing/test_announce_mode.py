@@ -33,6 +33,7 @@ def probe(server):
             "in MULTI": [queued[1], str(queued[2][0])],
             "INFO": [fields.get(name) for name in ("redis_mode", "cluster_enabled", "role", "connected_slaves", "slave0", "master_host")],
             "in a script": b"cluster_enabled:0" in c.call("EVAL", "return redis.call('INFO', 'cluster')", 0),
+            "CLUSTER in a script": c.call("EVAL", "return redis.pcall('CLUSTER', 'INFO').err", 0),
             "HELLO": [hello["mode"], hello["role"]],
             "ROLE": [role, replicas],
             "keys of two slots": c.pipeline([("MSET", "a", 1, "b", 2), ("DEL", "a", "b")]),

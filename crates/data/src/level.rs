@@ -119,7 +119,7 @@ pub struct Behaviour {
     pub has_short_cursors: bool,
     /// A job fails if a UID in its `AFTER` names a job that was lost, and its inputs keep the order of `AFTER`.
     pub checks_dependencies: bool,
-    /// INFO in a script has `cluster_enabled`, and the real `avg_ttl`.
+    /// In a script, INFO has `cluster_enabled` and the real `avg_ttl`, and CLUSTER fails as on a standalone server.
     pub extends_script_info: bool,
     /// Every command is charged for its work and its memory, and a request beyond its limits fails.
     pub charges_commands: bool,

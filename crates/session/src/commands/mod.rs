@@ -65,6 +65,7 @@ use std::pin::Pin;
 use std::rc::Rc;
 
 use quorate_cluster::Liveness;
+use quorate_keyspace::command::admission::NO_CLUSTER;
 use quorate_keyspace::command::{Command, Control, Props};
 use quorate_keyspace::{CallContext, CommandError, FinishedCommand, Keyspace, Meter, Reply, level};
 use quorate_replica::{LocalStep, RaftView};
@@ -120,8 +121,7 @@ impl Cx<'_> {
 
     /// Whether a command is one that a standalone Redis refuses, and this client sees such a server.
     fn hides_cluster(&self, command: &Command) -> bool {
-        self.node.looks_standalone(self.connection)
-            && (command.name.starts_with("cluster|") || command.name == "asking")
+        self.node.looks_standalone(self.connection) && command.needs_cluster()
     }
 
     /// The mode that INFO and HELLO report.
@@ -149,9 +149,6 @@ impl Cx<'_> {
 }
 
 type CommandResult = Result<(), CommandError>;
-
-/// Redis's reply, by which applications recognize a standalone server.
-const NO_CLUSTER: CommandError = CommandError::fixed("ERR This instance has cluster support disabled");
 
 /// Starts a session command. The connection must have no command in flight.
 pub(crate) fn action(command: &'static Command, state: &mut State, args: &[&[u8]]) -> Action {

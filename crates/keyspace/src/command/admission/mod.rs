@@ -41,6 +41,8 @@ pub const DEBUG_NOT_ALLOWED: CommandError = CommandError::fixed(
     "ERR DEBUG command not allowed. If the enable-debug-command option is set to \"local\", you can run it from a local \
      connection, otherwise you need to set this option in the configuration file, and then restart the server.",
 );
+/// Redis's reply, by which applications recognize a standalone server.
+pub const NO_CLUSTER: CommandError = CommandError::fixed("ERR This instance has cluster support disabled");
 /// Only a session can execute the command.
 pub(crate) const SESSION_ONLY: CommandError = CommandError::fixed("ERR this command cannot be used here");
 pub(crate) const NOT_FROM_SCRIPTS: CommandError =
@@ -235,6 +237,10 @@ fn check_blocking_read(
 }
 
 fn check_in_script(caller: &impl Caller, command: &Command) -> Result<(), CommandError> {
+    // A script always sees a standalone server.
+    if command.needs_cluster() && caller.level().extends_script_info {
+        return Err(NO_CLUSTER);
+    }
     let is_answered = caller.level().scripts_may_call_info && command.in_scripts.is_some();
     let is_forbidden = command.flags.contains(Flags::NOSCRIPT);
     let is_excepted = || command.has(Props::DEBUG) && caller.may_debug(Route::Script);

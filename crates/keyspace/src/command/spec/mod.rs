@@ -146,6 +146,12 @@ impl Command {
         self.level <= ALWAYS_KNOWN_LEVEL || self.level <= level.level || is_injected(Bug::LaterCommandVisible)
     }
 
+    /// Whether a standalone server refuses the command.
+    #[must_use]
+    pub fn needs_cluster(&self) -> bool {
+        self.name.starts_with("cluster|") || self.name == "asking"
+    }
+
     /// Whether it has a JSONPath that may visit a whole document. Any argument of a read, after its keys, is taken for a path.
     #[must_use]
     pub fn searches_document(&self, args: &[&[u8]]) -> bool {
