@@ -263,7 +263,8 @@ def test_writes_wait_for_an_index_that_would_exceed_maxmemory(make_cluster, case
     node = cluster.start(1).nodes[0]
     if bug and "BREAKS ITS PROMISES" not in node.log():
         pytest.skip("this build has no injected bugs")
-    node.call("FT.CREATE", "index", "PREFIX", 1, "d:", "SCHEMA", "text", "TEXT", "NOSTEM")
+    # Stemming keeps the index slower than the client.
+    node.call("FT.CREATE", "index", "PREFIX", 1, "d:", "SCHEMA", "text", "TEXT")
     node.call("SET", "volatile", 1, "EX", 3600)
     # The index needs ten times the size of such a document, so about 100 fit.
     writes = [("HSET", f"d:{n}", "raw", "", "text", " ".join(f"{(1 << 20) + 2000 * n + word:x}" for word in range(2000))) for n in range(500)]

@@ -792,6 +792,8 @@ ProxyRepeatsWrites,
     CursorIgnoresOwner,
     /// Search results that tie are ordered by the node's document IDs.
     TiesByDocumentId,
+    /// The positions of the words in a text field have no gap between two values.
+    PositionsOmitValueGap,
     /// A search index applies updates while an earlier query is running.
     QuerySeesLaterUpdate,
     /// An aggregation passes its `LIMIT` to the index although a `FILTER` comes first.

@@ -139,12 +139,15 @@ impl<'a> Document<'a> {
             }
     }
 
-    fn occurrences(&self, term: &Term, text: &Text<'_>) -> usize {
-        text.words.iter().filter(|word| self.is_word_of(term, text, word)).count()
+    /// The weight of each occurrence of the term that is a variant, or of each that is none.
+    fn weights(&self, term: &Term, of_variants: bool) -> Vec<f64> {
+        let words = self.texts.iter().flat_map(|text| text.words.iter().map(move |word| (text, word)));
+        let found = words.filter(|(text, word)| self.is_word_of(term, text, word));
+        found.filter(|(_, word)| term.is_variant(word) == of_variants).map(|(text, _)| text.weight).collect()
     }
 
     fn has_term(&self, term: &Term) -> bool {
-        self.texts.iter().any(|text| self.occurrences(term, text) > 0)
+        self.texts.iter().any(|text| text.words.iter().any(|word| self.is_word_of(term, text, word)))
     }
 
     /// Tries every window of the allowed width.
@@ -211,15 +214,19 @@ impl<'a> Document<'a> {
 struct Corpus<'a, 'b> {
     documents: &'a [Document<'b>],
     average_length: f64,
-    /// The number of documents that match each term of the query.
-    matching: RefCell<BTreeMap<*const Term, usize>>,
+    /// The number of documents that match each term of the query, with and without its variants.
+    matching: RefCell<BTreeMap<(*const Term, bool), usize>>,
 }
 
 impl Corpus<'_, '_> {
     fn score(&self, scorer: Scorer, document: &Document<'_>, condition: &Condition) -> f64 {
         let has_sum = scorer != Scorer::DocumentScore && is_scored(condition);
         let term_score = |(weight, term): (f64, Option<_>)| {
-            weight * term.map_or(1.0, |term| self.term_score(scorer, document, term))
+            weight
+                * term.map_or(1.0, |term| {
+                    self.term_score(scorer, document, term, false)
+                        + self.term_score(scorer, document, term, true)
+                })
         };
         let sum = if has_sum {
             document.scored(condition, None).into_iter().map(term_score).fold(0.0, f64::add)
@@ -230,11 +237,20 @@ impl Corpus<'_, '_> {
         if score.is_nan() { 0.0 } else { score }
     }
 
-    fn term_score(&self, scorer: Scorer, document: &Document<'_>, term: &Term) -> f64 {
-        let frequency: f64 =
-            document.texts.iter().map(|text| text.weight * document.occurrences(term, text) as f64).sum();
-        let count = || self.documents.iter().filter(|other| other.has_term(term)).count();
-        let matching = *self.matching.borrow_mut().entry(term).or_insert_with(count) as f64;
+    /// The part of a term's score that comes from its variants, or the other part.
+    fn term_score(&self, scorer: Scorer, document: &Document<'_>, term: &Term, of_variants: bool) -> f64 {
+        let weights = document.weights(term, of_variants);
+        if weights.is_empty() {
+            return 0.0;
+        }
+        let divisor = if of_variants { weights.len() + 1 } else { 1 };
+        let frequency = weights.iter().sum::<f64>() / divisor as f64;
+
+        let is_counted = |other: &&Document<'_>| {
+            if of_variants { other.has_term(term) } else { !other.weights(term, false).is_empty() }
+        };
+        let count = || self.documents.iter().filter(is_counted).count();
+        let matching = *self.matching.borrow_mut().entry((term, of_variants)).or_insert_with(count) as f64;
         let (all, length) = (self.documents.len() as f64, document.length());
         if scorer == Scorer::TfIdf {
             return libm::log2(1.0 + all / matching) * frequency / length;

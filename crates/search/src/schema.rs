@@ -374,17 +374,25 @@ impl Schema {
         self.scalars(identifier, value, &mut DocumentSize::default()).ok()??.first().copied()
     }
 
-    /// The first value of a field. As in Redis, `SORTABLE` without `UNF` ignores case.
+    /// Whether sorting, grouping and comparisons ignore the case of a field. As in Redis, `SORTABLE` without `UNF` has that effect.
+    pub(crate) fn ignores_case(&self, field: usize) -> bool {
+        let field = &self.definition.fields[field];
+        match field.kind {
+            FieldKind::Numeric | FieldKind::Tag { is_case_sensitive: true, .. } => false,
+            _ => field.is_sortable && !field.is_unnormalized,
+        }
+    }
+
+    /// The first value of a field, in lower case if the field ignores case.
     #[must_use]
     pub fn sort_key<'a>(&self, field: usize, value: &'a Value) -> Option<SortKey<'a>> {
-        let field = &self.definition.fields[field];
-        let scalar = self.first_scalar(&field.identifier, value)?;
-        let ignores_case = match field.kind {
-            FieldKind::Numeric => return scalar.number().ok().map(SortKey::Number),
-            FieldKind::Tag { is_case_sensitive: true, .. } => false,
-            _ => field.is_sortable && !field.is_unnormalized,
-        };
-        scalar.tag().ok().map(|text| SortKey::Text(if ignores_case { lowercase(text) } else { text.into() }))
+        let definition = &self.definition.fields[field];
+        let scalar = self.first_scalar(&definition.identifier, value)?;
+        if definition.kind == FieldKind::Numeric {
+            return scalar.number().ok().map(SortKey::Number);
+        }
+        let text = scalar.tag().ok()?;
+        Some(SortKey::Text(if self.ignores_case(field) { lowercase(text) } else { text.into() }))
     }
 
     /// The document's own score.

@@ -243,6 +243,9 @@ fn parameters_are_never_syntax() {
         @tag:{$t} / PARAMS 2 t A|b -> 3
         @tag:{$t} / PARAMS 2 t c:\dir -> 4
         @tag:{$t} | $t / PARAMS 2 t * -> none
+        @tag:{new $t} @tag:{$u york} @tag:{ $u  $t } @tag:{$u y*} / PARAMS 4 t York u new -> 2
+        @tag:{new $t} -> none
+        @tag:{$t-x} / PARAMS 2 t a -> error: Syntax error
         @tag:{w'$t'} / PARAMS 2 t k?l* -> 3
         $t / PARAMS 2 t red|fox -> none
         $t $t* %$t% / PARAMS 2 t Fox -> 2 4
@@ -312,6 +315,28 @@ fn scores_are_bm25() {
 }
 
 #[test]
+fn the_exact_word_ranks_before_any_number_of_its_variants() {
+    let mut database = Database::new("i SCHEMA t TEXT u TEXT");
+    let mut set =
+        |key: &str, t: String, u: &str| database.set(key, Some(hash([("t", t.into()), ("u", u.into())])));
+    // The exact word is the more common one, and ties would go to the variants.
+    set("a", "markets ".repeat(30), "markets");
+    set("b", "x ".repeat(30), "markets");
+    for key in ["c", "d", "e"] {
+        set(key, "x ".repeat(30), "market");
+    }
+
+    for text in ["market", "%market%", "@t|u:(market|other)"] {
+        for scorer in [Scorer::Bm25, Scorer::TfIdf] {
+            let query = database.parse(text, "").unwrap();
+            let selection = Selection { query, scorer: Some(scorer), order: Order::Score, limit: 10 };
+            let found = Rows::new(&database.index.select(selection).finish().unwrap());
+            assert_eq!(found.keys, ["c", "d", "e", "a", "b"], "{text} {scorer:?}");
+        }
+    }
+}
+
+#[test]
 fn a_boost_counts_on_any_kind_of_condition() {
     let scores = |text| select(&database(), text, "DIALECT 2").unwrap().scores;
     assert_eq!(scores("@n:[-inf inf] ~@tag:{köln}"), [0.0, 0.0, 1.0]);
@@ -354,10 +379,20 @@ fn errors_name_their_cause() {
 fn sizes_are_limited() {
     let nested = |depth| format!("{}red{}", "@name:(x|river ".repeat(depth), ")=>{$weight:1}".repeat(depth));
     let tags = |count| format!("@tag:{{{}köln}}", "x|".repeat(count));
+    let chain = |operators: &[&str], count| {
+        let steps = operators.iter().cycle().take(count).map(|operator| format!("{operator}@tag:{{x}})"));
+        "(".repeat(count) + "red" + &String::from_iter(steps)
+    };
     let table = [
         (nested(128), "1"),
         (nested(129), "error: 128 levels"),
-        ("(".repeat(100_000), "error: 128 levels"),
+        ("(".repeat(100_000), "error: words, fields, groups"),
+        ("(x ".repeat(100_000), "error: 128 levels"),
+        (chain(&["|"], 8000), "1 2"),
+        (chain(&[" "], 8000), "none"),
+        (chain(&[" ", "|"], 500), "none"),
+        (chain(&[" ", "|"], 8000), "error: 128 levels"),
+        ("(".repeat(5000) + "red" + &")=>{$weight:1}".repeat(5000), "error: 128 levels"),
         ("@name:-~".repeat(100_000), "error: 128 levels"),
         ("@name:x|".repeat(1000) + "fox", "2 4"),
         (tags(100_000), "3"),

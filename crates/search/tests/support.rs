@@ -9,7 +9,7 @@ use quorate_data::types::hash::Hash;
 use quorate_data::value::Value;
 use quorate_search::arguments::Arguments;
 use quorate_search::query::{Query, QueryOptions};
-use quorate_search::{Definition, Graphs, Hits, Index, Record, Result, Selection, reference};
+use quorate_search::{Definition, Graphs, Hits, Index, Record, Result, Search, Selection, Step, reference};
 
 pub(crate) struct Database {
     pub(crate) index: Index,
@@ -19,10 +19,14 @@ pub(crate) struct Database {
 impl Database {
     /// Takes the arguments of `FT.CREATE`.
     pub(crate) fn new(definition: &str) -> Self {
+        Self::with_graphs(definition, &Graphs::default())
+    }
+
+    pub(crate) fn with_graphs(definition: &str, graphs: &Graphs) -> Self {
         let parsed =
             Definition::parse(&words(definition)).unwrap_or_else(|error| panic!("{definition}: {error}"));
         Self {
-            index: Index::new(0, Arc::new(parsed), EncodingRules::default(), &Graphs::default()),
+            index: Index::new(0, Arc::new(parsed), EncodingRules::default(), graphs),
             records: BTreeMap::new(),
         }
     }
@@ -83,6 +87,17 @@ impl Rows {
                 .iter()
                 .map(|hit| String::from_utf8_lossy(&text(&hit.record.value)).into())
                 .collect(),
+        }
+    }
+}
+
+/// Runs a query on an index without pending updates. Returns its hits, and how often it has paused.
+pub(crate) fn steps(mut search: Search<Hits>) -> (Hits, usize) {
+    let mut pauses = 0;
+    loop {
+        match search.step() {
+            Step::Done(hits) => return (hits.unwrap(), pauses),
+            _ => pauses += 1,
         }
     }
 }

@@ -34,7 +34,7 @@ pub(super) const OPERATORS: &[(&str, u8, Function)] = &[
     ("||", 0, General(|args| args.iter().any(Datum::is_true).into())),
     ("&&", 1, General(|args| args.iter().all(Datum::is_true).into())),
     ("==", 2, Comparison(Ordering::is_eq)),
-    ("!=", 2, General(|args| compare(&args[0], &args[1]).is_none_or(Ordering::is_ne).into())),
+    ("!=", 2, General(|args| args[0].compare(&args[1]).is_none_or(Ordering::is_ne).into())),
     ("<=", 2, Comparison(Ordering::is_le)),
     (">=", 2, Comparison(Ordering::is_ge)),
     ("<", 2, Comparison(Ordering::is_lt)),
@@ -51,7 +51,7 @@ pub(super) const OPERATORS: &[(&str, u8, Function)] = &[
 pub(super) fn find(name: &[u8], count: usize) -> Result<Function> {
     let (counts, function) = match name {
         b"exists" => (1..=1, General(|args| (!args[0].is_null()).into())),
-        b"case" => (3..=3, General(|args| args[if args[0].is_true() { 1 } else { 2 }].clone())),
+        b"case" => (3..=3, General(|args| args[if args[0].is_true() { 1 } else { 2 }].with_case())),
         b"to_number" => (1..=1, Numeric(|x| x)),
         b"abs" => (1..=1, Numeric(f64::abs)),
         b"ceil" => (1..=1, Numeric(f64::ceil)),
@@ -99,19 +99,11 @@ impl Function {
             Arithmetic(function) => {
                 args[0].to_number().zip(args[1].to_number()).map(|(a, b)| function(a, b)).into()
             }
-            Comparison(accepts) => compare(&args[0], &args[1]).is_some_and(accepts).into(),
+            Comparison(accepts) => args[0].compare(&args[1]).is_some_and(accepts).into(),
             Calendar(function) => time::date(&args[0]).map(function).map(f64::from).into(),
             Text(function) => args[0].to_text().map(|text| function(&text, &args[1..])).transpose()?.into(),
             General(function) => function(args),
         })
-    }
-}
-
-fn compare(a: &Datum, b: &Datum) -> Option<Ordering> {
-    match (a, b) {
-        (Datum::Text(a), Datum::Text(b)) => Some(a.cmp(b)),
-        (Datum::Null | Datum::List(_), _) => (a == b).then_some(Ordering::Equal),
-        _ => a.to_number()?.partial_cmp(&b.to_number()?),
     }
 }
 

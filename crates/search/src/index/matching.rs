@@ -9,8 +9,9 @@ use quorate_data::small_bytes::SmallBytes;
 use roaring::RoaringBitmap;
 
 use super::Contents;
-use super::dictionary::{LOOKUP_UNITS, Postings};
+use super::dictionary::LOOKUP_UNITS;
 use super::ordered::number_codes;
+use super::words::WordPostings;
 use crate::budget::{Budget, DOCUMENT_UNITS};
 use crate::query::{Condition, Pattern, Term};
 use crate::schema::Values;
@@ -29,7 +30,7 @@ pub(super) struct Evaluation<'a> {
 }
 
 /// A word of a field, with its documents.
-pub(super) type Word<'a> = (usize, &'a SmallBytes, &'a Postings);
+pub(super) type Word<'a> = (usize, &'a SmallBytes, WordPostings<'a>);
 
 impl<'a> Evaluation<'a> {
     /// The candidates that match.
@@ -54,7 +55,7 @@ impl<'a> Evaluation<'a> {
             Condition::Tag(field, patterns) => {
                 for pattern in patterns {
                     for (_, postings) in
-                        self.contents.fields[*field].dictionary.expand(pattern, None, self.budget).await
+                        self.contents.fields[*field].dictionary.expand(pattern, self.budget).await
                     {
                         self.budget.spend(postings.add_to(&mut ids, within)).await;
                     }
@@ -95,9 +96,8 @@ impl<'a> Evaluation<'a> {
     pub(super) async fn words(self, term: &Term) -> Vec<Word<'a>> {
         let (stemmer, mut words) = (term.is_stemmed.then_some(&*self.contents.schema), Vec::new());
         for &field in term.fields.iter() {
-            let found =
-                self.contents.fields[field].dictionary.expand(&term.pattern, stemmer, self.budget).await;
-            words.extend(found.into_iter().map(|(word, postings)| (field, word, postings)));
+            let found = self.contents.fields[field].words.expand(&term.pattern, stemmer, self.budget).await;
+            words.extend(found.map(|(word, postings)| (field, word, postings)));
         }
         words
     }
@@ -155,8 +155,7 @@ impl<'a> Evaluation<'a> {
             }
             Condition::Tag(field, patterns) if patterns.iter().all(is_exact) => {
                 for pattern in patterns {
-                    let found =
-                        self.contents.fields[*field].dictionary.expand(pattern, None, self.budget).await;
+                    let found = self.contents.fields[*field].dictionary.expand(pattern, self.budget).await;
                     sum += found.first().map_or(0, |(_, postings)| postings.len());
                 }
             }

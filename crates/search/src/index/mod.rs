@@ -2,19 +2,24 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | `documents`, `dictionary`, `ordered` | the data structures |
+//! | `documents`, `dictionary`, `words`, `ordered` | the documents, and the indexes of tags, texts and numbers |
+//! | `repeated`, `occurrences`, `block` | the positions of words |
 //! | `activity` | what the node sees of an update in progress |
 //! | `matching`, `phrase` | which documents match |
 //! | `scoring`, `ranking` | their scores and their order |
 
 mod activity;
+mod block;
 mod dictionary;
 mod documents;
 mod matching;
+mod occurrences;
 mod ordered;
 mod phrase;
 mod ranking;
+mod repeated;
 mod scoring;
+mod words;
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -31,6 +36,7 @@ pub use self::activity::LeftOut;
 use self::dictionary::{Dictionary, LOOKUP_UNITS};
 use self::documents::Documents;
 use self::ordered::{Ordered, number_code};
+use self::words::{Change, Words};
 use crate::admission::{Admission, Admitted, Earlier};
 use crate::budget::{Budget, DOCUMENT_UNITS};
 use crate::record::Record;
@@ -82,6 +88,7 @@ impl Statistics {
 #[derive(Default)]
 struct FieldIndex {
     dictionary: Dictionary,
+    words: Words,
     ordered: Ordered,
     vectors: Option<Box<Vectors>>,
     missing: RoaringBitmap,
@@ -90,7 +97,10 @@ struct FieldIndex {
 impl FieldIndex {
     fn memory_bytes(&self) -> usize {
         let vector_bytes = self.vectors.as_ref().map_or(0, |vectors| vectors.memory_bytes());
-        self.dictionary.memory_bytes() + self.ordered.memory_bytes() + vector_bytes
+        self.dictionary.memory_bytes()
+            + self.words.memory_bytes()
+            + self.ordered.memory_bytes()
+            + vector_bytes
     }
 }
 
@@ -147,7 +157,7 @@ impl Contents {
     pub(crate) fn new(db: usize, schema: Rc<Schema>, graphs: &Graphs, memory: TransientMemory) -> Self {
         let definition = &schema.definition;
         let fields = definition.fields.iter().enumerate().map(|(at, field)| FieldIndex {
-            dictionary: Dictionary::new(matches!(field.kind, FieldKind::Text { is_stemmed: true, .. })),
+            words: Words::new(matches!(field.kind, FieldKind::Text { is_stemmed: true, .. })),
             vectors: matches!(field.kind, FieldKind::Vector(_))
                 .then(|| Box::new(Vectors::new(db, definition, at, graphs))),
             ..FieldIndex::default()
@@ -206,9 +216,10 @@ impl Contents {
                     continue;
                 }
                 if let (Values::Text(old), Some(Values::Text(new))) = (&values, fields.get(field))
+                    && !old.is_empty()
                     && let Some(appended) = new.strip_prefix(&old[..])
                 {
-                    self.set_postings(id, field, &Values::Text(appended.into()), true, budget).await;
+                    self.change_texts(id, field, appended, Change::Append, budget).await;
                     continue;
                 }
                 self.set_postings(id, field, &values, false, budget).await;
@@ -245,6 +256,22 @@ impl Contents {
         Admitted::default()
     }
 
+    /// Changes the postings of a text field, and the length of the document.
+    async fn change_texts(
+        &mut self,
+        id: u32,
+        field: usize,
+        texts: &[&[u8]],
+        change: Change,
+        budget: &Budget,
+    ) {
+        let words = &mut self.fields[field].words;
+        let mut counted_bytes = words.memory_bytes();
+        let report_bytes = |bytes| self.activity.resize(&mut counted_bytes, bytes);
+        let count = words.change((&self.schema, field), id, texts, change, report_bytes, budget).await as i64;
+        self.documents.add_length(id, if change == Change::Remove { -count } else { count });
+    }
+
     /// Inserts or removes the postings of one field of a document.
     async fn set_postings(
         &mut self,
@@ -269,16 +296,13 @@ impl Contents {
             Values::Missing if inserts => _ = index.missing.insert(id),
             Values::Missing => _ = index.missing.remove(id),
             Values::Text(texts) => {
-                for word in texts.iter().flat_map(|text| schema.words(field, text)) {
-                    set_term(&mut index.dictionary, schema, &word, id);
-                    self.documents.add_length(id, if inserts { 1 } else { -1 });
-                    spend(index, LOOKUP_UNITS + word.len() / 8).await;
-                }
+                let change = if inserts { Change::Insert } else { Change::Remove };
+                self.change_texts(id, field, texts, change, budget).await;
             }
             Values::Tags(_) if !inserts && is_injected(Bug::IndexKeepsOldPostings) => {}
             Values::Tags(tags) => {
                 for tag in tags {
-                    set_term(&mut index.dictionary, schema, tag, id);
+                    set_term(&mut index.dictionary, tag, id);
                     spend(index, LOOKUP_UNITS + tag.len() / 8).await;
                 }
             }
@@ -330,8 +354,8 @@ impl Contents {
         Statistics {
             documents,
             failures: self.documents.count() - documents,
-            terms: sum(|field| field.dictionary.terms().len()),
-            postings: sum(|field| field.dictionary.postings + field.ordered.len()),
+            terms: sum(|field| field.dictionary.terms().len() + field.words.len()),
+            postings: sum(|field| field.dictionary.postings + field.words.postings + field.ordered.len()),
             memory_bytes: self.documents.memory_bytes + sum(FieldIndex::memory_bytes),
             document_bytes: self.document_bytes,
             vector_bytes,
@@ -349,6 +373,7 @@ impl Contents {
         }
         for field in self.fields {
             field.dictionary.free(budget).await;
+            field.words.free(budget).await;
             field.ordered.free(budget).await;
             if let Some(vectors) = field.vectors {
                 vectors.free(budget).await;

@@ -109,6 +109,20 @@ fn outputs(query: &Query) -> Vec<Option<(&Distance, f64)>> {
     outputs
 }
 
+/// Whether a condition takes some work for each matching document. The others combine bitmaps, which is quicker than taking a sample.
+fn is_costly(condition: &Condition) -> bool {
+    match condition {
+        Condition::Phrase(_) | Condition::Range(..) | Condition::Geo(..) | Condition::VectorRange(..) => true,
+        Condition::And(parts) | Condition::Or(parts) => parts.iter().any(is_costly),
+        Condition::Not(inner) | Condition::Weighted(_, inner) => is_costly(inner),
+        Condition::All
+        | Condition::Term(_)
+        | Condition::Optional(_)
+        | Condition::Tag(..)
+        | Condition::Missing(_) => false,
+    }
+}
+
 impl Contents {
     pub(crate) async fn select(&self, selection: &Selection, budget: &Budget) -> Hits {
         let evaluation = Evaluation { contents: self, budget };
@@ -127,18 +141,28 @@ impl Evaluation<'_> {
             named.extend(documents.find(schema.rules.hash(key), key).filter(|id| valid.contains(*id)));
             self.budget.spend(LOOKUP_UNITS).await;
         }
-        let ids = self.matches(&query.condition, if query.keys.is_some() { &named } else { valid }).await;
+        let within = if query.keys.is_some() { &named } else { valid };
         match &query.knn {
-            Some(knn) => Box::pin(self.nearest(knn, &ids)).await,
-            None => ids,
+            Some(knn) => Box::pin(self.nearest(knn, &query.condition, within)).await,
+            None => self.matches(&query.condition, within).await,
         }
     }
 
-    async fn nearest(self, knn: &Knn, within: &RoaringBitmap) -> RoaringBitmap {
-        let mut top = Top::new(self, Direction::Ascending, knn.count);
-        for (id, distance) in
-            self.vectors(knn.distance.field).nearest(knn, self.filter(within), self.budget).await
+    /// The nearest of the candidates that match.
+    async fn nearest(self, knn: &Knn, condition: &Condition, within: &RoaringBitmap) -> RoaringBitmap {
+        let vectors = self.vectors(knn.distance.field);
+        let filter = async |ids: RoaringBitmap| self.matches(condition, &(ids & within)).await;
+        let found = if is_costly(condition)
+            && let Some(found) = vectors.nearest_if_broad(knn, &filter, self.budget).await
         {
+            found
+        } else {
+            let matched = self.matches(condition, within).await;
+            vectors.nearest(knn, self.filter(&matched), self.budget).await
+        };
+
+        let mut top = Top::new(self, Direction::Ascending, knn.count);
+        for (id, distance) in found {
             top.offer(id, Some(SortKey::Number(distance))).await;
             self.budget.spend(DOCUMENT_UNITS).await;
         }

@@ -5,11 +5,14 @@
 use quorate_data::index_definition::FieldKind;
 use roaring::RoaringBitmap;
 
-use super::matching::Evaluation;
+use super::matching::{Evaluation, Word};
+use super::occurrences::Cursor;
 use crate::query::{Condition, Scorer, Term};
 
 const K1: f64 = 1.2;
 const B: f64 = 0.75;
+/// This many occurrences are counted without a pause.
+const COUNTED_MAX: usize = 1024;
 
 /// A number for each document of a set.
 pub(super) struct Scores(Vec<(u32, f64)>);
@@ -36,6 +39,22 @@ impl Scores {
         let position = self.position(id);
         self.0[position].1 += score;
     }
+}
+
+/// How often a document has some words.
+#[derive(Clone, Copy, Default)]
+struct Frequency {
+    count: usize,
+    /// Each occurrence counts as the weight of its field.
+    weighted: f64,
+}
+
+/// How often a document has the words of a term.
+#[derive(Clone, Copy, Default)]
+struct Frequencies {
+    id: u32,
+    asked: Frequency,
+    variants: Frequency,
 }
 
 /// Whether a part of a condition adds to the score.
@@ -131,39 +150,86 @@ impl Scoring<'_> {
     async fn add_term(&mut self, term: &Term, weight: f64, ids: &RoaringBitmap) {
         let evaluation @ Evaluation { contents, budget } = self.evaluation;
         let words = evaluation.words(term).await;
-        let mut frequencies = Scores::new(&evaluation.union(&words, ids).await, 0.0, evaluation).await;
-        if frequencies.0.is_empty() {
+        let frequencies = self.frequencies(term, &words, ids).await;
+        if frequencies.is_empty() {
             return;
         }
-        for &word @ (field, _, postings) in &words {
-            let FieldKind::Text { weight, .. } = contents.schema.definition.fields[field].kind else {
-                continue;
-            };
-            for id in evaluation.union(&[word], ids).await {
-                frequencies.add(id, weight * f64::from(postings.count(id)));
-                budget.spend(8).await;
-            }
-        }
-        let with_term = match &words[..] {
-            [(_, _, postings)] => postings.len(),
-            _ => evaluation.union(&words, &contents.valid).await.len(),
-        } as f64;
-        let all = contents.valid.len() as f64;
-        let average_length = contents.documents.total_length as f64 / all;
-        let idf = match self.scorer {
-            Scorer::TfIdf => libm::log2(1.0 + all / with_term),
-            _ => libm::log(1.0 + (all - with_term + 0.5) / (with_term + 0.5)),
-        };
-        for (id, frequency) in frequencies.0 {
+
+        let asked_words =
+            Vec::from_iter(words.iter().copied().filter(|word| !term.is_variant(word.1.as_bytes())));
+        let asked_idf = self.idf(&asked_words).await;
+        let variant_idf = if asked_words.len() < words.len() { self.idf(&words).await } else { asked_idf };
+        let average_length = contents.documents.total_length as f64 / contents.valid.len() as f64;
+
+        for Frequencies { id, asked, variants } in frequencies {
             let length = contents.documents.length(id) as f64;
-            let score = match self.scorer {
+            let formula = |idf: f64, frequency: f64| match self.scorer {
                 Scorer::TfIdf => idf * frequency / length,
                 _ => {
                     idf * (K1 + 1.0) * frequency / (frequency + K1 * (1.0 - B + B * length / average_length))
                 }
             };
+
+            let mut score = 0.0;
+            if asked.count > 0 {
+                score += formula(asked_idf, asked.weighted);
+            }
+            if variants.count > 0 {
+                // All variants together count as less than one occurrence, so they never outweigh the word itself.
+                score += formula(variant_idf, variants.weighted / (variants.count + 1) as f64);
+            }
             self.sums.add(id, weight * score);
             budget.spend(8).await;
+        }
+    }
+
+    /// The frequencies in those of `ids` that have one of the words, in ascending order of IDs.
+    async fn frequencies(&self, term: &Term, words: &[Word<'_>], ids: &RoaringBitmap) -> Vec<Frequencies> {
+        let evaluation @ Evaluation { contents, budget } = self.evaluation;
+        let mut all = Vec::new();
+        for id in evaluation.union(words, ids).await {
+            all.push(Frequencies { id, ..Frequencies::default() });
+            budget.spend(1).await;
+        }
+
+        for &word @ (field, text, postings) in words {
+            let FieldKind::Text { weight, .. } = contents.schema.definition.fields[field].kind else {
+                continue;
+            };
+            let with_word = evaluation.union(&[word], ids).await;
+            let Some(first) = with_word.min() else { continue };
+            let is_variant = term.is_variant(text.as_bytes());
+            let mut cursor = postings.cursor(first);
+            for id in with_word {
+                cursor.seek(id);
+                let mut count = cursor.count_in(id, COUNTED_MAX);
+                while cursor.current().is_some_and(|next| next.id == id) {
+                    budget.spend(COUNTED_MAX).await;
+                    count += cursor.count_in(id, COUNTED_MAX);
+                }
+
+                let position = all.partition_point(|other| other.id < id);
+                let frequency =
+                    if is_variant { &mut all[position].variants } else { &mut all[position].asked };
+                frequency.count += count;
+                frequency.weighted += weight * count as f64;
+                budget.spend(Cursor::SEEK_UNITS / 2 + count.min(COUNTED_MAX)).await;
+            }
+        }
+        all
+    }
+
+    /// The inverse document frequency of having one of the words.
+    async fn idf(&self, words: &[Word<'_>]) -> f64 {
+        let valid = &self.evaluation.contents.valid;
+        let all = valid.len() as f64;
+        let with_word = match words {
+            [(_, _, postings)] => postings.len(),
+            _ => self.evaluation.union(words, valid).await.len(),
+        } as f64;
+        match self.scorer {
+            Scorer::TfIdf => libm::log2(1.0 + all / with_word),
+            _ => libm::log(1.0 + (all - with_word + 0.5) / (with_word + 0.5)),
         }
     }
 }

@@ -16,6 +16,11 @@ use super::{Condition, Query, QueryOptions};
 use crate::arguments::shown;
 use crate::{Result, Schema};
 
+/// The height of a tree is checked after this many groups of a chain. A check after each would take quadratic time.
+const GROUPS_PER_CHECK: usize = 64;
+/// The most levels of the tree that one level of nesting adds: an intersection, a union, a union within a field, and a weight.
+const HEIGHT_PER_LEVEL: usize = 4;
+
 /// No document.
 pub(super) const NOTHING: Condition = Condition::Or(Vec::new());
 
@@ -34,11 +39,13 @@ pub(super) struct Parser<'a> {
     pub(super) scope: Rc<[usize]>,
     pub(super) distance_names: Vec<Vec<u8>>,
     depth: usize,
+    /// A group that was just read, and is the first operand of the group around it.
+    first_operand: Option<Clause>,
     /// Whether this point of the query is within a negation.
     pub(super) is_negated: bool,
     /// The negations so far.
     negations: usize,
-    bytes: Limit,
+    pub(super) bytes: Limit,
     pub(super) clauses: Limit,
     pub(super) values: Limit,
     pub(super) patterns: Limit,
@@ -61,6 +68,7 @@ impl<'a> Parser<'a> {
             scope,
             distance_names: Vec::new(),
             depth: 0,
+            first_operand: None,
             is_negated: false,
             negations: 0,
             bytes: limits::BYTES,
@@ -138,6 +146,9 @@ impl<'a> Parser<'a> {
     }
 
     fn operand(&mut self) -> Result<Clause> {
+        if let Some(clause) = self.first_operand.take() {
+            return Ok(clause);
+        }
         self.clauses.add(1)?;
         self.peek();
         let clause = if self.input.number_len().is_none() && self.input.accept("-") {
@@ -146,9 +157,7 @@ impl<'a> Parser<'a> {
             // Even with only stop words it matches every document, so that a hybrid query keeps its nearest vectors.
             return Ok(Some(Condition::Optional(Box::new(self.prefixed(b"~")?.unwrap_or(NOTHING)))));
         } else if self.input.accept("(") {
-            let clause = self.nested(Self::expression)?;
-            self.input.expect(")")?;
-            clause
+            self.nested(Self::groups)?
         } else if self.input.accept("@") {
             return self.field_clause();
         } else if self.input.accept_all(&["ismissing", "(", "@"]) {
@@ -158,6 +167,33 @@ impl<'a> Parser<'a> {
         };
         self.peek();
         self.with_attributes(clause)
+    }
+
+    /// Reads what follows a `(`, up to its `)`. Libraries write a list as `(((a | b) | c) | d)`, so groups that start together are read in a
+    /// loop, from the innermost on.
+    fn groups(&mut self) -> Result<Clause> {
+        let mut inner_groups = 0;
+        while self.peek() == Some(b'(') {
+            self.input.accept("(");
+            self.clauses.add(1)?;
+            inner_groups += 1;
+        }
+
+        let mut clause = self.expression()?;
+        self.input.expect(")")?;
+        for remaining in (0..inner_groups).rev() {
+            self.peek();
+            self.first_operand = Some(self.with_attributes(clause)?);
+            clause = self.expression()?;
+            self.input.expect(")")?;
+
+            // The tree stays flat only while the operator stays the same.
+            if remaining % GROUPS_PER_CHECK == 0 {
+                let levels = clause.as_ref().map_or(0, height) / HEIGHT_PER_LEVEL;
+                limits::DEPTH.check(self.depth + levels.saturating_sub(2))?;
+            }
+        }
+        Ok(clause)
     }
 
     fn negation(&mut self) -> Result<Clause> {
@@ -266,6 +302,27 @@ impl<'a> Parser<'a> {
     }
 }
 
+/// The number of operators above the deepest leaf.
+fn height(condition: &Condition) -> usize {
+    match condition {
+        Condition::And(parts) | Condition::Or(parts) => 1 + parts.iter().map(height).max().unwrap_or(0),
+        Condition::Not(inner) | Condition::Optional(inner) | Condition::Weighted(_, inner) => {
+            1 + height(inner)
+        }
+        _ => 0,
+    }
+}
+
+/// Joins operands. If the first has the same operator, it gets the others.
 pub(super) fn combine(mut parts: Vec<Condition>, operator: fn(Vec<Condition>) -> Condition) -> Clause {
-    if parts.len() > 1 { Some(operator(parts)) } else { parts.pop() }
+    if parts.len() < 2 {
+        return parts.pop();
+    }
+    let first = parts.remove(0);
+    let mut operands = match (first, operator(Vec::new())) {
+        (Condition::And(inner), Condition::And(_)) | (Condition::Or(inner), Condition::Or(_)) => inner,
+        (first, _) => vec![first],
+    };
+    operands.append(&mut parts);
+    Some(operator(operands))
 }

@@ -204,28 +204,36 @@ impl<'a> Parser<'a> {
             return Ok(pattern);
         }
         let star_before = self.input.accept("*");
-        let text = if let Some(text) = self.input.quoted()? {
-            Cow::Borrowed(text)
-        } else if let Some(text) = self.parameter()? {
-            Cow::Borrowed(text)
-        } else {
-            self.bare_tag()?
-        };
+        let text = if let Some(text) = self.input.quoted()? { Cow::Borrowed(text) } else { self.bare_tag()? };
         self.affix(star_before, normalize(&text, keeps_case))
     }
 
     /// The blanks between two words of a tag count as one space.
     fn bare_tag(&mut self) -> Result<Cow<'a, [u8]>> {
-        let ends_word = |byte: u8| byte.is_ascii_whitespace() || matches!(byte, b'{' | b'}' | b'|' | b'*');
-        let mut text = Cow::Borrowed(self.input.until(ends_word));
-        if text.is_empty() {
-            return Err(self.input.error("expected a tag"));
-        }
-        while let word @ [_, ..] = self.input.skip_blanks().until(ends_word) {
+        let mut text = Cow::Borrowed(match self.parameter()? {
+            Some(value) if self.input.peek().is_some_and(|next| next.is_ascii_whitespace()) => value,
+            Some(value) => return Ok(value.into()),
+            None => self.tag_word()?.ok_or_else(|| self.input.error("expected a tag"))?,
+        });
+        while let Some(word) = self.tag_word()? {
             text.to_mut().push(b' ');
             text.to_mut().extend_from_slice(word);
         }
         Ok(text)
+    }
+
+    /// Reads a word of a tag. `$name` is a parameter only if the command has it, so that `{under $5}` needs no escape.
+    fn tag_word(&mut self) -> Result<Option<&'a [u8]>> {
+        let ends_word = |byte: u8| byte.is_ascii_whitespace() || matches!(byte, b'{' | b'}' | b'|' | b'*');
+        let word = self.input.skip_blanks().until(ends_word);
+        if let [b'$', name @ ..] = word
+            && !self.is_dialect_1()
+            && let Some(value) = self.options.param(name)
+        {
+            self.bytes.add(value.len())?;
+            return Ok(Some(value));
+        }
+        Ok((!word.is_empty()).then_some(word))
     }
 }
 

@@ -53,6 +53,18 @@ pub struct Term {
     pub is_stemmed: bool,
 }
 
+impl Term {
+    /// Whether a word that matches is not the one in the query, but only has its stem or a similar spelling.
+    #[must_use]
+    pub fn is_variant(&self, word: &[u8]) -> bool {
+        match &self.pattern {
+            Pattern::Exact(asked) => asked != word,
+            Pattern::Fuzzy(asked, _) => asked.as_bytes() != word,
+            _ => false,
+        }
+    }
+}
+
 /// Matches if a text has a word for each part, and the first and the last of them are at most `parts.len() - 1 + slop`
 /// positions apart. Stop words have no position. Its score is that of all its terms.
 #[derive(Clone, Debug)]
@@ -63,7 +75,7 @@ pub struct Phrase {
     pub slop: usize,
     /// The positions must increase. Otherwise two parts may match the same word.
     pub is_ordered: bool,
-    /// The text is all values of all indexed text fields, in the order of the schema. Otherwise it is any one value.
+    /// The text is all values of all indexed text fields, in the order of the schema. Otherwise it is any one value, and `slop` is 0.
     pub spans_values: bool,
 }
 
@@ -112,7 +124,12 @@ pub struct Query {
 /// The score of a document is its own score times the weighted sum over the terms of the conditions that it matches. Any other condition
 /// counts as 1 within `Optional` or `Weighted`, and as 0 elsewhere. If the query has neither those nor a term outside of a negation, the sum is 1.
 ///
-/// For a term, `f` is the sum over its fields of the weight times the number of matching words, and `n` of all `N` documents match it.
+/// A term adds the formula twice, as far as the document has such words:
+///
+/// - For the matching words without the [variants](Term::is_variant). `f` is the sum over the fields of the weight times the number of those
+///   words, and `n` of all `N` documents have one.
+/// - For the variants. `f` is the same sum for them, divided by their number plus 1, and `n` documents match the term.
+///
 /// `length` is the number of words in all indexed text fields.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Scorer {

@@ -1,4 +1,4 @@
-//! The values that an aggregation computes with.
+//! The values that an aggregation computes with. Sorting, grouping, reducers and comparisons all use their one order.
 
 use std::borrow::Cow;
 use std::cmp::Ordering;
@@ -9,6 +9,7 @@ use quorate_data::number::format_g;
 
 use crate::Result;
 use crate::arguments::parse_number;
+use crate::text::lowercase;
 
 /// The longest string. It bounds the time of one function call.
 const TEXT_BYTES_MAX: usize = 4 << 20;
@@ -22,6 +23,8 @@ const ALLOCATION_BYTES: usize = 24;
 pub(crate) enum Datum {
     Number(Number),
     Text(Rc<[u8]>),
+    /// A value of a field that ignores case. No property has both these and `Text`.
+    Caseless(Rc<Caseless>),
     List(Rc<List>),
     Null,
 }
@@ -29,6 +32,14 @@ pub(crate) enum Datum {
 /// A double with a total order. There is one zero, and one NaN, whose sign would otherwise depend on the CPU.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Number(f64);
+
+/// A string that is compared in lower case, and keeps its spelling for functions and the reply.
+#[derive(Debug)]
+pub(crate) struct Caseless {
+    /// The spelling, and then the lower case unless that is the same.
+    bytes: Box<[u8]>,
+    spelled_len: usize,
+}
 
 /// Numbers and strings in one allocation, so that freeing a long list is quick.
 #[derive(Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,11 +56,41 @@ impl Datum {
         check_text_length(text.len()).map(|()| Self::Text(text.into()))
     }
 
+    /// The value of a field that ignores case.
+    pub(crate) fn caseless(text: &[u8]) -> Result<Self> {
+        check_text_length(text.len())?;
+        let lower = lowercase(text);
+        let bytes = if *lower == *text { text.into() } else { [text, &lower].concat().into() };
+        Ok(Self::Caseless(Rc::new(Caseless { bytes, spelled_len: text.len() })))
+    }
+
+    /// The same value, with a string that is compared by its bytes.
+    pub(crate) fn with_case(&self) -> Self {
+        match self {
+            Self::Caseless(text) => Self::Text(text.spelled().into()),
+            _ => self.clone(),
+        }
+    }
+
+    /// The order for the operators of expressions. Values of one type are equal exactly if they sort and group as equal. An operand of another
+    /// type is converted first. `None` if the values are neither equal nor ordered.
+    pub(crate) fn compare(&self, other: &Self) -> Option<Ordering> {
+        match (self, other) {
+            (Self::Text(_), Self::Text(_)) | (Self::Caseless(_), Self::Caseless(_)) => Some(self.cmp(other)),
+            (Self::Caseless(a), Self::Text(b)) => Some(a.lower().cmp(&lowercase(b))),
+            (Self::Text(_), Self::Caseless(_)) => other.compare(self).map(Ordering::reverse),
+            // Null, lists and NaN equal themselves, but have no order.
+            _ if self == other => Some(Ordering::Equal),
+            _ => self.to_number()?.partial_cmp(&other.to_number()?),
+        }
+    }
+
     /// A number, or a string that is one.
     pub(crate) fn to_number(&self) -> Option<f64> {
         match self {
             Self::Number(number) => Some(number.0),
             Self::Text(text) => parse_number(text),
+            Self::Caseless(text) => parse_number(text.spelled()),
             Self::List(_) | Self::Null => None,
         }
     }
@@ -61,6 +102,7 @@ impl Datum {
                 Some(integer_text(*number).unwrap_or_else(|| format_g(*number, 12)).into_bytes().into())
             }
             Self::Text(text) => Some(Cow::Borrowed(text)),
+            Self::Caseless(text) => Some(Cow::Borrowed(text.spelled())),
             Self::List(_) | Self::Null => None,
         }
     }
@@ -69,6 +111,7 @@ impl Datum {
         match self {
             Self::Number(number) => number.0 != 0.0,
             Self::Text(text) => !text.is_empty(),
+            Self::Caseless(text) => !text.spelled().is_empty(),
             Self::List(list) => list.len > 0,
             Self::Null => false,
         }
@@ -98,6 +141,7 @@ impl Datum {
     pub(crate) fn bytes(&self) -> usize {
         let allocated = match self {
             Self::Text(text) => ALLOCATION_BYTES + text.len(),
+            Self::Caseless(text) => ALLOCATION_BYTES + size_of::<Caseless>() + text.bytes.len(),
             Self::List(list) => ALLOCATION_BYTES + size_of::<List>() + list.bytes.len(),
             Self::Number(_) | Self::Null => 0,
         };
@@ -144,6 +188,7 @@ impl List {
         match element {
             Datum::Number(number) => self.append(NUMBER, &number.0.to_le_bytes()),
             Datum::Text(text) => self.push_text(text),
+            Datum::Caseless(text) => self.push_text(text.spelled()),
             Datum::List(_) | Datum::Null => unreachable!("an element is a number or a string"),
         }
     }
@@ -158,6 +203,36 @@ impl List {
         self.bytes.extend_from_slice(bytes);
     }
 }
+
+impl Caseless {
+    fn spelled(&self) -> &[u8] {
+        &self.bytes[..self.spelled_len]
+    }
+
+    fn lower(&self) -> &[u8] {
+        if self.bytes.len() > self.spelled_len { &self.bytes[self.spelled_len..] } else { &self.bytes }
+    }
+}
+
+impl Ord for Caseless {
+    fn cmp(&self, other: &Self) -> Ordering {
+        self.lower().cmp(other.lower())
+    }
+}
+
+impl PartialOrd for Caseless {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
+
+impl PartialEq for Caseless {
+    fn eq(&self, other: &Self) -> bool {
+        self.lower() == other.lower()
+    }
+}
+
+impl Eq for Caseless {}
 
 impl Ord for Number {
     fn cmp(&self, other: &Self) -> Ordering {

@@ -113,11 +113,15 @@ impl<'a> Reader<'a> {
     /// The value to compute with. For a JSON path it is the first match.
     pub(crate) async fn get(&self, row: &Row, source: Source) -> Result<Datum> {
         let is_numeric = |field: usize| self.schema.definition.fields[field].kind == FieldKind::Numeric;
+        let ignores_case = |field: usize| self.schema.ignores_case(field);
         let datum = match self.find(row, source).await? {
             None => Datum::Null,
             Some(Found::Datum(datum)) => datum,
             Some(Found::Bytes(text)) if self.columns.field(source).is_some_and(is_numeric) => {
                 parse_f64(text).into()
+            }
+            Some(Found::Bytes(text)) if self.columns.field(source).is_some_and(ignores_case) => {
+                Datum::caseless(text)?
             }
             Some(Found::Bytes(text)) => Datum::text(text)?,
             Some(Found::Nodes(nodes)) => match nodes[0].kind() {

@@ -27,6 +27,11 @@ use nearest::Nearest;
 use store::Store;
 pub use value::Vector;
 
+/// The size of the sample that shows how broad a filter is.
+const SAMPLE_DOCUMENTS: usize = 64;
+/// A filter is broad if this many documents of the sample pass it. Fewer give no useful estimate.
+const SAMPLE_MATCHES_MIN: usize = 4;
+
 /// An estimate of the memory of one vector of a field. It includes a node for `HNSW`, whether or not the field has a graph at present.
 pub(crate) fn indexed_bytes(options: &VectorOptions) -> usize {
     let node_bytes = options.hnsw.map_or(0, |hnsw| hnsw::node_bytes(options.dimensions, hnsw.m));
@@ -104,16 +109,57 @@ impl Vectors {
         if knn.count == 0 {
             return Vec::new();
         }
-        if let Some(hnsw) = self.hnsw.as_ref().filter(|_| !knn.is_exact)
-            && let Some(candidates) = hnsw.candidates(knn, within, self.store.len(), budget).await
-        {
-            let found = self.exact(knn, Some(&candidates), budget).await;
-            // The graph does not find the zero vector, whose cosine distance to any vector is 1.
-            if self.store.options.metric != Metric::Cosine || found.iter().all(|found| found.1 < 1.0) {
-                return found;
-            }
+        let matching = within.map_or(usize::MAX, |ids| ids.len() as usize).min(self.store.len());
+        let filter = async |ids| match within {
+            Some(within) => ids & within,
+            None => ids,
+        };
+        match self.approximate(knn, &filter, matching, budget).await {
+            Some(found) => found,
+            None => self.exact(knn, within, budget).await,
         }
-        self.exact(knn, within, budget).await
+    }
+
+    /// Like [`Self::nearest`], for a filter that is costly to evaluate on all documents. `filter` returns those of some documents that pass.
+    /// It gets only a sample and the candidates of the graph. `None` if the filter is not broad, or the graph cannot answer.
+    pub async fn nearest_if_broad(
+        &self,
+        knn: &Knn,
+        filter: &impl AsyncFn(RoaringBitmap) -> RoaringBitmap,
+        budget: &Budget,
+    ) -> Option<Vec<(u32, f64)>> {
+        let documents = self.store.len();
+        if knn.count == 0 || !self.graph(knn)?.is_useful(knn, documents) {
+            return None;
+        }
+
+        let sample = self.store.sample(SAMPLE_DOCUMENTS);
+        let sampled = sample.len() as usize;
+        let passed = filter(sample).await.len() as usize;
+        if passed < SAMPLE_MATCHES_MIN {
+            return None;
+        }
+        self.approximate(knn, filter, documents * passed / sampled, budget).await
+    }
+
+    fn graph(&self, knn: &Knn) -> Option<&Hnsw> {
+        self.hnsw.as_ref().filter(|_| !knn.is_exact)
+    }
+
+    /// Searches the graph. About `matching` documents pass the filter.
+    async fn approximate(
+        &self,
+        knn: &Knn,
+        filter: &impl AsyncFn(RoaringBitmap) -> RoaringBitmap,
+        matching: usize,
+        budget: &Budget,
+    ) -> Option<Vec<(u32, f64)>> {
+        let candidates = self.graph(knn)?.candidates(knn, filter, matching, self.store.len(), budget).await?;
+        let found = self.exact(knn, Some(&candidates), budget).await;
+
+        // The graph does not find the zero vector, whose cosine distance to any vector is 1.
+        (self.store.options.metric != Metric::Cosine || found.iter().all(|found| found.1 < 1.0))
+            .then_some(found)
     }
 
     async fn exact(&self, knn: &Knn, within: Option<&RoaringBitmap>, budget: &Budget) -> Vec<(u32, f64)> {

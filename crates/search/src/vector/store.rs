@@ -66,6 +66,13 @@ impl Store {
             + self.other_bytes
     }
 
+    /// Up to `count` documents from all over the store, which must not be empty.
+    pub(super) fn sample(&self, count: usize) -> RoaringBitmap {
+        // Equal steps could follow a period in the data. Multiples of the golden ratio have none.
+        let fraction = |n: usize| (n as f64 * std::f64::consts::GOLDEN_RATIO).fract();
+        (0..count).map(|n| self.headers.get((fraction(n) * self.len() as f64) as usize)[0].id).collect()
+    }
+
     /// Adds a document that is not in the store.
     pub(super) fn insert(&mut self, id: u32, vectors: &[Vector]) {
         let [first, others @ ..] = vectors else { return };

@@ -23,7 +23,7 @@ const PLAIN: &str = "L2 DIM 4 EF_RUNTIME 50";
 
 /// The path and the default EF of each save of one graph.
 #[derive(Debug, Default)]
-struct Cache(Mutex<Vec<(String, usize)>>);
+pub(super) struct Cache(Mutex<Vec<(String, usize)>>);
 
 impl GraphCache for Cache {
     fn open(&self, _id: u64) -> Option<(String, usize)> {

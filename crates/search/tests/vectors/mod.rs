@@ -1,6 +1,7 @@
 //! Vector fields, without the rest of an index.
 
 mod exact;
+mod filters;
 mod graphs;
 
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Finds the candidates for a KNN query, or decides on exact search.
 //!
 //! Filters and deletions apply to the result of the graph search, which is wider in proportion. A filter inside the search would make its
-//! work unbounded.
+//! work unbounded. The filter gets the documents in a few batches, because it may have to evaluate a condition for each batch.
 
 use roaring::RoaringBitmap;
 use smallvec::SmallVec;
@@ -24,41 +24,58 @@ const SPARE_CANDIDATES: usize = 2;
 const BATCH_IDS: usize = 32;
 
 impl Hnsw {
-    /// Some of the field's `documents` that are likely to include the nearest. `None` asks for exact search.
+    /// Whether the graph would answer a query without a filter.
+    pub(in crate::vector) fn is_useful(&self, knn: &Knn, documents: usize) -> bool {
+        self.width(knn, documents, documents).is_some()
+    }
+
+    /// Some of the field's `documents` that pass a filter and are likely to include the nearest. About `matching` documents pass it.
+    /// `None` asks for exact search.
     pub(in crate::vector) async fn candidates(
         &self,
         knn: &Knn,
-        within: Option<&RoaringBitmap>,
+        filter: &impl AsyncFn(RoaringBitmap) -> RoaringBitmap,
+        matching: usize,
         documents: usize,
         budget: &Budget,
     ) -> Option<RoaringBitmap> {
-        let ef =
-            self.width(knn, within.map_or(documents, |ids| documents.min(ids.len() as usize)), documents)?;
+        let ef = self.width(knn, matching, documents)?;
         let (label, point) = self.slot.shape.point(knn.distance.vector.view());
+
         // A search for a stored vector always finds it.
-        let mut candidates = RoaringBitmap::new();
-        self.collect(label, within, &mut candidates, budget).await;
+        let mut outside_graph = RoaringBitmap::new();
+        self.collect(label, &mut outside_graph, budget).await;
         // The waiting vectors come first, because the builder moves them to the graph meanwhile.
         let next_waiting = |from| lock(&self.members).next_waiting(from).map(|(label, _)| label);
         let mut from = 0;
         while let Some(label) = next_waiting(from).filter(|_| !is_injected(Bug::GraphSearchSkipsWaiting)) {
-            self.collect(label, within, &mut candidates, budget).await;
+            self.collect(label, &mut outside_graph, budget).await;
             from = label + 1;
         }
         if !self.slot.is_owner(&self.members) {
             return None;
         }
+
         let labels = lock(&self.slot.graph).as_ref()?.search(&point, ef)?;
         budget.spend(self.slot.shape.coordinates(ef) * size_of::<f32>() / UNIT_BYTES).await;
+
         // The far half of a search misses many nodes.
+        let mut labels = labels.into_iter().take(ef / 2).peekable();
+        let wanted = knn.count + SPARE_CANDIDATES;
+        let mut batch_len = wanted * documents / matching;
         let mut found = RoaringBitmap::new();
-        for label in labels.into_iter().take(ef / 2) {
-            self.collect(label, within, &mut found, budget).await;
-            if found.len() as usize >= knn.count + SPARE_CANDIDATES {
-                return Some(candidates | found);
+        while (found.len() as usize) < wanted {
+            labels.peek()?;
+            let mut batch = RoaringBitmap::new();
+            while (batch.len() as usize) < batch_len
+                && let Some(label) = labels.next()
+            {
+                self.collect(label, &mut batch, budget).await;
             }
+            found |= filter(batch).await;
+            batch_len += batch_len / 2;
         }
-        None
+        Some(found | filter(outside_graph).await)
     }
 
     /// The width of the graph search. `None` if exact search is quicker, or the graph cannot answer in one step.
@@ -84,19 +101,13 @@ impl Hnsw {
         (ef <= shape.ef_max() && (ef * shape.m + waiting) * VISIT_COST < scanned).then_some(ef)
     }
 
-    /// Adds the matching documents with this label.
-    async fn collect(
-        &self,
-        label: Label,
-        within: Option<&RoaringBitmap>,
-        into: &mut RoaringBitmap,
-        budget: &Budget,
-    ) {
+    /// Adds the documents with this label.
+    async fn collect(&self, label: Label, into: &mut RoaringBitmap, budget: &Budget) {
         let mut from = 0;
         loop {
             let ids: SmallVec<[u32; BATCH_IDS]> =
                 lock(&self.members).documents(label, from).take(BATCH_IDS).collect();
-            into.extend(ids.iter().filter(|&&id| within.is_none_or(|within| within.contains(id))));
+            into.extend(&ids);
             budget.spend(2 * (DOCUMENT_UNITS + ids.len())).await;
             let Some(last) = ids.get(BATCH_IDS - 1) else { return };
             from = last + 1;
