@@ -6,6 +6,8 @@
   indexed  HSET of new keys with two tags and a number, with and without an index.
   queries  CPU time of sorted queries with 100 matches, in 100,000 and 1,000,000 documents. Exits with 1 above 2 times.
   rebuild  The backfill of 1,000,000 documents: its duration, the longest wait for a PING, and the memory of the index.
+  text     CPU time to index 10,000 texts of 6 KB, to replace them, and to search for two common words with and without quotes.
+           Also measures --baseline. Exits with 1 if the phrase costs more than 10 times as much as its words.
 """
 
 import argparse
@@ -18,7 +20,7 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from itertools import chain
+from itertools import accumulate, chain
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -45,6 +47,8 @@ QUERIES: dict[str, Callable[[int], str]] = {
     "wide tag and narrow range": lambda group: f"@status:{{s{group % 2}}} @total:[{group // 2 * 2 * MATCHES} ({(group // 2 + 1) * 2 * MATCHES}]",
     "text, a common and a rare word": lambda group: f"@note:(parcel w{group})",
 }
+TEXTS, TEXT_BYTES, VOCABULARY, TEXT_QUERIES_PER_ROUND, PHRASE_RATIO_MAX = 10_000, 6000, 30_000, 5, 10
+TEXT_FIGURES = ["backfill, s", "index, MB", "two words, ms", "their phrase, ms", "replacing a tenth, s"]
 RANDOM = random.Random(1)
 
 
@@ -219,14 +223,70 @@ def measure_rebuild(args: argparse.Namespace, folder: str) -> list[str]:
     return []
 
 
+def prose(count: int) -> list[str]:
+    """Texts of made-up words whose frequencies follow Zipf's law, like those of a language. `w0x` and `w1x` are the most common."""
+    words = [f"w{rank}x" for rank in range(VOCABULARY)]
+    weights = list(accumulate(1 / (rank + 10) for rank in range(VOCABULARY)))
+    seeded = random.Random(1)
+    return [" ".join(seeded.choices(words, cum_weights=weights, k=TEXT_BYTES // 4))[:TEXT_BYTES] for _ in range(count)]
+
+
+def text_round(servers: Servers, port: int, texts: list[str]) -> list[float]:
+    """The TEXT_FIGURES of a node that has these texts and no index."""
+
+    def cpu_seconds(work: Callable[[], None]) -> float:
+        servers.wait_until_idle()
+        before = cpu_time(servers)
+        work()
+        return cpu_time(servers).since(before).total / 1e6
+
+    def query_ms(query: str) -> float:
+        lines = [["FT.SEARCH", "orders", query, "NOCONTENT", "TIMEOUT", "0"]] * TEXT_QUERIES_PER_ROUND
+        return cpu_seconds(lambda: send(lines, port=port)) * 1000 / len(lines)
+
+    def write_tenth(shift: int) -> None:
+        send((["HSET", f"order:{n}", "note", texts[n + shift]] for n in range(0, len(texts), 10)), 100, port)
+
+    def replace() -> None:
+        write_tenth(1)
+        await_index(port)
+
+    servers.wait_until_idle()
+    without_index = int(info(port, "memory")["used_memory"])
+    backfill = cpu_seconds(lambda: create_index(port, "note TEXT"))
+    size = (int(info(port, "memory")["used_memory"]) - without_index) / 1e6
+    figures = [backfill, size, query_ms("w0x w1x"), query_ms('"w0x w1x"'), cpu_seconds(replace)]
+
+    call(port, "FT.DROPINDEX", "orders")
+    write_tenth(0)
+    call(port, "SAVE")
+    return figures
+
+
+def measure_text(args: argparse.Namespace, folder: str) -> list[str]:
+    texts, rounds = prose(TEXTS // args.shrink), {}
+    for side, binary, port in [("binary", args.binary, QUORATE_PORT), ("baseline", args.baseline, SECOND_PORT)]:
+        if binary:
+            rounds[side] = partial(text_round, start(binary, folder, port), port, texts)
+            send((["HSET", f"order:{n}", "note", text] for n, text in enumerate(texts)), 100, port)
+            call(port, "SAVE")
+
+    medians = in_turn(args.rounds, rounds)
+    ratios = {side: phrase / words for side, (_, _, words, phrase, _) in medians.items()}
+    table(f"CPU time and memory for {len(texts):,} texts of {TEXT_BYTES:,} bytes", ["node"], [*TEXT_FIGURES, "phrase ÷ words"])
+    for side, figures in medians.items():
+        row(side, *against(figures, medians.get("baseline", figures)), f"{ratios[side]:.1f}")
+    return [f"a phrase costs more than {PHRASE_RATIO_MAX} times as much as its words"] if ratios["binary"] > PHRASE_RATIO_MAX else []
+
+
 # Each returns the requirements that it has missed.
-PARTS = {"outside": measure_outside, "indexed": measure_indexed, "queries": measure_queries, "rebuild": measure_rebuild}
+PARTS = {"outside": measure_outside, "indexed": measure_indexed, "queries": measure_queries, "rebuild": measure_rebuild, "text": measure_text}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--binary", default=str(ROOT / "target/release/quorate"))
-    parser.add_argument("--baseline", metavar="BINARY", help="a release without search, built with the same profile")
+    parser.add_argument("--baseline", metavar="BINARY", help="built with the same profile: for `outside` a release without search, for `text` any with it")
     parser.add_argument("--only", nargs="+", choices=PARTS, default=list(PARTS))
     parser.add_argument("--rounds", type=int, default=5, help="of all parts but `outside`")
     parser.add_argument("--starts", type=int, default=30, help="of the nodes, for each load of `outside`")
@@ -235,7 +295,8 @@ def main() -> None:
     args = parser.parse_args()
     if args.starts < 2:
         parser.error("an interval needs at least 2 --starts")
-    build_load()  # The servers' CPU time during a build must not count.
+    if {"outside", "indexed"} & set(args.only):
+        build_load()  # The servers' CPU time during a build must not count.
     misses = []
     for part in args.only:
         with workspace() as folder:
