@@ -1,10 +1,14 @@
 """Each form that a user of redis-py may write on the transaction of a job, a subscriber or a lock either works or raises an error."""
 
+import asyncio
+import subprocess
 import textwrap
+from types import ModuleType
+from typing import Any
 
 import pytest
 import redis
-from cluster import PATIENCE
+from cluster import PATIENCE, REPOSITORY, Node
 from test_python_package import both, quorate
 from test_wrappers import node, relay, shared  # noqa: F401
 
@@ -28,10 +32,21 @@ WORKING = {
     "t.select(1).set(k, 9).select(0).incr(k)": 1,
     "await t.register_script(INCREMENT)([k])": 1,
     "db.register_script(INCREMENT)([k], client=t)": 1,
+    "plain.register_script(INCREMENT)([k], client=t)": 1,
+    "await plain.register_script(INCREMENT)(keys=[k], client=t)": 1,
+    "redis.asyncio.Redis().register_script(INCREMENT)([k], client=t)": 1,
+    "await t.lpop(k + 'l')\nreturn await t.incr(k)": 1,
+    "t = t.incr(k)\nt = t.incr(k)\nt.json().set(k + 'j', '$', {})": 2,
+    "try:\n  async with t:\n    t.multi()\n    t.incrby(k, 10)\n    raise KeyError\nexcept KeyError:\n  t.multi()\n  t.incr(k)": 1,
+}
+CONCURRENT = {
+    "await asyncio.gather(t.incr(k), t.incr(k), plain.register_script(INCREMENT)([k], client=t))": 3,
+    "await asyncio.create_task(plain.register_script(INCREMENT)([k], client=t))": 1,
 }
 WATCHING = {
     "async with t:\n  await t.watch(k)\n  n = int(await t.get(k) or 0)\n  t.multi()\n  t.set(k, n + 3)": 3,
     "await t.watch(k)\nassert await t.eval('return 7', 0) == 7\nawait t.unwatch()\nt.incr(k)": 1,
+    "for n in (0, 1):\n  try:\n    async with t:\n      await t.watch(k)\n      t.multi()\n      t.incrby(k, 1 // n)\n  except ZeroDivisionError:\n    pass": 1,
 }
 # The body of a handler, and a part of its error. None of its commands takes effect.
 REFUSED = {
@@ -60,19 +75,45 @@ REFUSED = {
     "for member in t.smembers(k):\n  t.incr(k)": "no reply",
     "return t.incr(k).get(k)": "no reply",
 }
+# Uses of the return value `n` of a command as its reply.
+USES = [
+    "t.set(f'{k}:{n}', 1)",
+    "t.set(k, f'{n:>5}')",
+    "t.set(k, '%s' % n)",
+    "t.set(k, '%r' % n)",
+    "t.set(k, str([n]))",
+    "t.set(k, n)",
+    "t.hset(k + 'h', mapping={'id': n})",
+    "t.set(k, int(n))",
+    "t.set(k, len(n))",
+    "t.set(k, {1: 2}.get(n, 0))",
+    "t.set(k, int(n != t.incr(k)))",
+    "n['field'] = 1",
+]
+MISUSED_REPLIES = {f"n = await t.incr(k)\n{use}": "no reply" for use in USES} | {
+    "if not t.incrby(k, -1):\n  pass": "no reply",
+    "t.incr(k)\nif await t.lpop(k + 'l'):\n  pass": "no reply",
+    "v = await t.get(k)\nt.set(k, v)": "no reply",
+}
+AWAITED_READS = {
+    "if await t.get(k) is None:\n  t.incr(k)": "no reply",
+    "t.incr(k)\nif await t.getbit(k, 0) is None:\n  pass": "no reply",
+}
 UNAWAITED = {"t.watch(k)\nt.multi()\nt.incr(k)": "WATCH was not awaited", "await t.watch(k)\nt.incr(k)": "INCRBY was not awaited"}
 
 
 def compile_form(form, is_async, db):
     """Returns a function of a transaction and a key."""
     source = f"async def form(t, k):\n{textwrap.indent(form, '  ')}"
-    scope = {"db": db, "INCREMENT": INCREMENT}
+    # It only registers scripts, and never connects.
+    plain = (redis.asyncio if is_async else redis).Redis()
+    scope = {"db": db, "plain": plain, "INCREMENT": INCREMENT, "asyncio": asyncio, "redis": redis}
     exec(source if is_async else source.replace("async ", "").replace("await ", ""), scope)
     return scope["form"]
 
 
 def refused_forms(run):
-    return REFUSED | (UNAWAITED if run.is_async else {})
+    return REFUSED | MISUSED_REPLIES | (UNAWAITED | AWAITED_READS if run.is_async else {})
 
 
 async def check_jobs(run, package, db, working, **options):
@@ -99,7 +140,7 @@ never_awaited = pytest.mark.filterwarnings("ignore:coroutine .* was never awaite
 @never_awaited
 @both
 async def test_the_forms_in_a_job(run, package, db):
-    await check_jobs(run, package, db, WORKING | WATCHING)
+    await check_jobs(run, package, db, WORKING | WATCHING | (CONCURRENT if run.is_async else {}))
 
 
 @pytest.mark.extended
@@ -172,6 +213,71 @@ async def test_every_write_in_the_transaction_of_a_lock_is_fenced(run, package, 
             async with run.enter(lock.transaction()) as transaction:
                 await run(compile_form(form, run.is_async, db), transaction, "n")
     assert await run(db.get, "n") == "2"
+
+
+@both
+async def test_the_transaction_of_a_lock_has_replies_only_from_execute(run: Any, package: ModuleType, db: Any) -> None:
+    async def commit(form: str) -> Any:
+        async with run.enter(lock.transaction()) as transaction:
+            return await run(compile_form(form, run.is_async, db), transaction, "k")
+
+    async with run.enter(package.Lock(db, "lock")) as lock:
+        for form in MISUSED_REPLIES | (AWAITED_READS if run.is_async else {}):
+            with pytest.raises(TypeError, match="no reply"):
+                await commit(form)
+        assert not await run(db.exists, "k")
+
+        assert await commit("await t.incr(k)\nawait t.get(k)\nreturn await t.execute()") == [1, "1"]
+        await commit("t.incr(k)\ntry:\n  async with t:\n    await t.execute()\n    t.incr(k)\n    raise KeyError\nexcept KeyError:\n  pass")
+        assert await run(db.get, "k") == "2"
+
+
+@both
+async def test_watch_outlasts_a_failed_block(run: Any, package: ModuleType, db: Any) -> None:
+    failed_block = "try:\n  async with t:\n    {}\n    raise KeyError\nexcept KeyError:\n  pass\n".format
+    starts = [
+        "await t.watch(k)\n" + failed_block("pass") + "assert await t.get(k) is None\nt.multi()",
+        "await t.watch(k)\nt.multi()\n" + failed_block("t.incrby(k, 10)"),
+        "await t.watch(k)\n" + failed_block("t.multi(); t.incrby(k, 10)") + "t.multi()",
+        failed_block("await t.watch(k)"),
+    ]
+    # Each form runs with and without a change of the watched key.
+    forms = [f"{start}\nt.incr(k)\nif {conflicts}:\n  await db.set(k, 5)" for start in starts for conflicts in (False, True)]
+    functions = [compile_form(form, run.is_async, db) for form in forms]
+    queue = package.Queue(db, "q")
+
+    worker = queue.worker(lambda job: functions[job.data](job.transaction, job.id)).start()
+    try:
+        for n, form in enumerate(forms):
+            handle = await run(queue.submit, n, id=f"k{n}", tries=1)
+            if "if True" in form:
+                with pytest.raises(quorate.JobFailed, match="Watched"):
+                    await run(handle.result)
+            else:
+                await run(handle.result)
+            assert await run(db.get, f"k{n}") == ("5" if "if True" in form else "1"), form
+    finally:
+        await run(worker.stop, PATIENCE)
+
+
+@both
+async def test_only_an_id_names_a_job(run: Any, package: ModuleType, db: Any) -> None:
+    queue = package.Queue(db, "q")
+    handle = await run(queue.submit, None)
+    for after in ([handle], [None], [[handle.uid]], handle, handle.uid, handle.uid.encode()):
+        with pytest.raises((TypeError, redis.DataError)):
+            await run(queue.add, None, after=after)
+    for method in (queue.job, queue.result, queue.cancel, queue.retry):
+        with pytest.raises((TypeError, redis.DataError)):
+            await run(method, handle)
+    assert await run(queue.cancel, "*") == 1
+
+
+def test_both_packages_know_the_reads_of_the_server(node: Node) -> None:  # noqa: F811
+    flagged = {name.decode().lower() for name, _, flags, *_ in node.call("COMMAND") if "readonly" in str(flags)}
+    program = "console.log(...require('./clients/javascript/lib/reads.cjs').READS)"
+    of_node = set(subprocess.check_output(["node", "-e", program], cwd=REPOSITORY, text=True).split())
+    assert quorate._core.reads.READS == of_node == flagged - {"touch", "eval_ro", "evalsha_ro", "fcall_ro"}
 
 
 @pytest.mark.extended

@@ -2,6 +2,7 @@
 "use strict";
 const { PermanentError } = require("./errors.cjs");
 const { checkReturned } = require("./options.cjs");
+const { isGuarded } = require("./placeholder.cjs");
 const { START_WITHIN_MS } = require("./protocol.cjs");
 const { Recording } = require("./recording.cjs");
 
@@ -105,7 +106,7 @@ class Claim {
 
     /** A handler such as `job => job.transaction.incr(key)` has no result. @param {any} returned */
     resultOf(returned) {
-        return this.#recording?.isTransaction(returned) ? undefined : checkReturned(returned);
+        return isGuarded(returned) ? undefined : checkReturned(returned);
     }
 
     /** @param {Error} [reason] */

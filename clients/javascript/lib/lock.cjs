@@ -61,7 +61,7 @@ class Lock {
     async transaction(build) {
         const recording = new Recording(this.#db, { returnsReplies: true });
         try {
-            checkReturned(await build(recording.transaction));
+            recording.checkAwaitedReads(checkReturned(await build(recording.transaction)));
         } finally {
             recording.close();
         }

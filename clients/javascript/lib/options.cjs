@@ -26,6 +26,18 @@ function checkReturned(returned) {
     return returned;
 }
 
+/**
+ * ioredis sends any value as text. "[object Object]" would name no job, or the same job each time.
+ * An object with a string form of its own, such as a Buffer or the ID of another database, is valid.
+ * @template T @param {string} name @param {T} value
+ */
+function checkText(name, value) {
+    const isMissing = value === undefined || value === null;
+    const hasNoText = typeof value === "function" || Array.isArray(value) || (typeof value === "object" && String(value).startsWith("[object "));
+    if (isMissing || hasNoText) throw new TypeError(`${name} must be a string: await a promise, and use the uid of a job or a handle`);
+    return value;
+}
+
 /** @param {number | undefined} timeLimit */
 function checkTimeLimit(timeLimit) {
     if (timeLimit !== undefined && !(timeLimit > 0)) throw new RangeError("timeLimit must be positive");
@@ -34,4 +46,5 @@ function checkTimeLimit(timeLimit) {
 exports.warnUnknown = warnUnknown;
 exports.checkHandler = checkHandler;
 exports.checkReturned = checkReturned;
+exports.checkText = checkText;
 exports.checkTimeLimit = checkTimeLimit;

@@ -3,6 +3,7 @@
 const { load } = require("./modules.cjs");
 const { inspect, types } = load("node:util");
 const { PermanentError, RetryAfter } = require("./errors.cjs");
+const { withNullPlaceholders } = require("./placeholder.cjs");
 const { isError, optionWords } = require("./protocol.cjs");
 
 /** @typedef {{ name: string, reason: string, trace: string, isPermanent: boolean, delay: number | undefined }} Failure */
@@ -17,7 +18,7 @@ const DELAY_MS_MAX = 366 * 86_400_000;
 function encodeResult(serializer, result) {
     let encoded;
     try {
-        encoded = serializer.serialize(result) ?? "";
+        encoded = withNullPlaceholders(() => serializer.serialize(result)) ?? "";
         if (types.isPromise(encoded)) throw new TypeError("a serializer must be synchronous");
     } catch (error) {
         throw new PermanentError(`the result cannot be serialized: ${error}`, { cause: error });

@@ -6,8 +6,8 @@ const { DEFINITION } = require("./definitions.cjs");
 const { JobFailed, JobNotFound, QuorateError, TimeoutError } = require("./errors.cjs");
 const { JobHandle } = require("./job_handle.cjs");
 const { Call, JobInfo } = require("./jobs.cjs");
-const { warnUnknown } = require("./options.cjs");
-const { PAUSE_MS, asObject, callBuffer, isClosed, isTransportError, optionWords } = require("./protocol.cjs");
+const { checkText, warnUnknown } = require("./options.cjs");
+const { PAUSE_MS, asObject, callBuffer, isClosed, isTransportError } = require("./protocol.cjs");
 const { waitForJob } = require("./result_waiters.cjs");
 const { json } = require("./serializers.cjs");
 const { createTask } = require("./task.cjs");
@@ -30,6 +30,8 @@ const { Worker } = require("./worker.cjs");
 const READ_MS = 2000;
 /** The server takes these options in whole milliseconds. */
 const DURATIONS = new Set(["delay", "within", "every", "backoff", "retain"]);
+/** The server accepts any text for these options. */
+const NAMES = new Set(["id", "group", "task"]);
 
 /** The options of QADD and of QSET that have one value. */
 const JOB_OPTIONS = new Map(Object.entries({
@@ -50,6 +52,7 @@ function wordsOf(names, options) {
     for (const [name, keyword] of names) {
         let value = options[name];
         if (typeof value === "number" && DURATIONS.has(name)) value = Math.ceil(name === "delay" ? Math.max(value, 0) : value);
+        if (value && NAMES.has(name)) checkText(name, value);
         if (value !== undefined) words.push(keyword, value);
     }
     return words;
@@ -134,7 +137,7 @@ class Queue {
         for (const { data, ...options } of jobs) {
             this.addTo(transaction, data, options);
             count++;
-            if (options.after?.length) hasDependencies = true;
+            if (Array.from(options.after ?? []).length > 0) hasDependencies = true;
         }
         if (hasDependencies && (await supportsAtomic(this.#db))) transaction.call("ATOMIC");
         return /** @type {(string | null)[]} */ ((await commit(transaction)).slice(0, count));
@@ -145,9 +148,9 @@ class Queue {
         const words = steps.flatMap(({ data, group, within, undo, undoGroup = group, ...unknown }) => {
             warnUnknown("Queue.addSaga", unknown);
             const step = ["STEP", ...this.#payload(data), ...wordsOf(JOB_OPTIONS, { group, within })];
-            return undo === undefined ? step : [...step, "UNDO", ...this.#payload(undo), ...optionWords({ GROUP: undoGroup })];
+            return undo === undefined ? step : [...step, "UNDO", ...this.#payload(undo), ...wordsOf(JOB_OPTIONS, { group: undoGroup })];
         });
-        return (await this.#db.call("QSAGA", [this.name, id, ...words])) !== null;
+        return (await this.#db.call("QSAGA", [this.name, checkText("the ID of a saga", id), ...words])) !== null;
     }
 
     /**
@@ -167,7 +170,7 @@ class Queue {
 
     /** @param {string} id @returns {Promise<JobInfo<Data, Result> | null>} */
     async job(id) {
-        const reply = await callBuffer(this.#db, "QINFO", [this.name, "ID", id]);
+        const reply = await callBuffer(this.#db, "QINFO", [this.name, "ID", checkText("a job ID", id)]);
         return reply === null ? null : new JobInfo(reply, this.#serializer);
     }
 
@@ -178,6 +181,7 @@ class Queue {
      */
     async result(id, { timeout = Infinity, ...unknown } = {}) {
         warnUnknown("Queue.result", unknown);
+        checkText("a job ID", id);
         const [deadline, backoff] = [performance.now() + timeout, new Backoff(5, 500)];
         for (let name = id, isFirst = true; ; isFirst = false) {
             const job = await this.#jobIfAvailable(name, deadline);
@@ -229,12 +233,12 @@ class Queue {
      */
     async cancel(id, { running = false, ...unknown } = {}) {
         warnUnknown("Queue.cancel", unknown);
-        return Number(await this.#db.call("QJOB", running ? "ABORT" : "CANCEL", this.name, id));
+        return Number(await this.#db.call("QJOB", running ? "ABORT" : "CANCEL", this.name, checkText("a job ID", id)));
     }
 
     /** Requeues a dead-letter job. Returns the number of jobs that changed. `*` stands for up to 10,000 jobs. @param {string} id */
     async retry(id) {
-        return Number(await this.#db.call("QJOB", "RETRY", this.name, id));
+        return Number(await this.#db.call("QJOB", "RETRY", this.name, checkText("a job ID", id)));
     }
 
     /** Pauses the queue. It returns after 250 ms, when the workers have stopped starting the jobs that they have claimed. */
@@ -255,7 +259,7 @@ class Queue {
     /** @param {Data | Call} data @param {JobOptions} options */
     #jobWords(data, { after = [], replace, ...options }) {
         const words = [this.name, ...this.#payload(data), ...wordsOf(JOB_OPTIONS, options)];
-        after.forEach((id) => words.push("AFTER", id));
+        after.forEach((id) => words.push("AFTER", checkText("each element of after", id)));
         if (replace) words.push("REPLACE");
         return words;
     }

@@ -1,25 +1,18 @@
 // The transaction that the application fills for a job, a batch of a subscriber or a lock. Not part of the public interface.
 //
 // It is a pipeline of ioredis that is never executed. Each command passes through its `sendCommand`, and the owner commits the commands.
+// The application gets only the proxies of placeholder.cjs, because the pipeline holds the client and its password.
 "use strict";
+const { commandOf, guard, noReply } = require("./placeholder.cjs");
+const { READS } = require("./reads.cjs");
 
 /** @import { ChainableCommander, Command, Redis } from "ioredis" */
 
 /** These would end the transaction before its acknowledgement, or take over its connection. */
 const CONTROL_COMMANDS = /^(multi|exec|discard|watch|reset|quit|monitor|[ps]?subscribe)$/i;
-/** The common reads. A handler that awaits or returns one of them expects its reply. */
-const READS = new RegExp(
-    "^((m|h|hm|json\\.m?)?get|hgetall|h?exists|p?ttl|type|(h|l|x|str)len|h?keys|hvals|lrange|lindex|smembers|sm?ismember|[sz]card|zm?score|zcount" +
-        "|z(rev)?ran(k|ge|geby.*)|x(rev)?range|qinfo)$",
-    "i",
-);
 
 function refuseExec() {
     throw new TypeError("do not execute this transaction: it is committed when the handler returns");
-}
-
-function refuseReply() {
-    throw new TypeError("a command has no reply until its transaction commits: read with the client");
 }
 
 /** If ioredis cannot convert an argument, it keeps the value, and later throws in the middle of sending the transaction. @param {Command} command */
@@ -37,6 +30,10 @@ class Recording {
     #isClosed = false;
     /** @type {any} */
     #pipeline;
+    /** @type {ChainableCommander} */
+    #transaction;
+    /** @type {Set<unknown>} The values of the reads that were awaited. */
+    #awaitedReads = new Set();
 
     /** @param {Redis} db @param {{ returnsReplies?: boolean }} [options] Whether the application gets the replies after the commit. */
     constructor(db, { returnsReplies = false } = {}) {
@@ -48,23 +45,28 @@ class Recording {
             sendCommand: (/** @type {Command} */ command) => this.#add(command),
             exec: refuseExec,
             execBuffer: refuseExec,
-            [Symbol.toPrimitive]: refuseReply,
             defineCommand(/** @type {string} */ name, /** @type {unknown} */ definition) {
                 defineCommand.call(pipeline, name, definition);
                 const script = pipeline.scriptsSet[name];
                 pipeline._shaToScript[script.sha] = script;
             },
         });
+        this.#transaction = guard(pipeline, (value) => this.#noteAwaitedRead(value));
     }
 
     /** The object for the application. @returns {ChainableCommander} */
     get transaction() {
-        return this.#pipeline;
+        return this.#transaction;
     }
 
-    /** Whether a value is the transaction, or the return value of one of its commands. @param {unknown} value */
-    isTransaction(value) {
-        return value === this.#pipeline || Object.prototype.isPrototypeOf.call(this.#pipeline, /** @type {object} */ (value));
+    /**
+     * Throws if the application has awaited a read, whose placeholder it may have taken for a true condition.
+     * An async function also awaits what it returns, and that is safe.
+     * @param {unknown} returned The return value of the function that has filled the transaction.
+     */
+    checkAwaitedReads(returned) {
+        for (const value of [returned].flat()) this.#awaitedReads.delete(value);
+        this.#refuseAwaitedReads();
     }
 
     /** Later commands throw an error. */
@@ -94,16 +96,30 @@ class Recording {
         });
     }
 
+    /** @param {unknown} value */
+    #noteAwaitedRead(value) {
+        if (!this.#returnsReplies) throw noReply(commandOf(value));
+        this.#awaitedReads.add(value);
+    }
+
+    #refuseAwaitedReads() {
+        for (const value of this.#awaitedReads) throw noReply(commandOf(value));
+    }
+
     /** @param {Command} command */
     #add(command) {
         if (this.#isClosed) throw new Error("this transaction has ended: add its commands before the handler returns");
-        if (CONTROL_COMMANDS.test(command.name)) throw new TypeError(`this transaction cannot contain ${command.name.toUpperCase()}`);
-        checkArguments(command);
-        this.#pipeline._queue.push(command);
+        this.#refuseAwaitedReads();
+        const name = command.name.toLowerCase();
+        // The transaction has already begun.
+        if (name === "multi" && command.args.length === 0) return this.#pipeline;
 
-        if (this.#returnsReplies || !READS.test(command.name)) return this.#pipeline;
-        // Further commands can be chained on it, but it cannot be awaited.
-        return Object.assign(Object.create(this.#pipeline), { then: refuseReply });
+        if (CONTROL_COMMANDS.test(name)) throw new TypeError(`this transaction cannot contain ${name.toUpperCase()}`);
+        checkArguments(command);
+        // A callback gets only "QUEUED".
+        if (READS.has(name) && /** @type {any} */ (command).callback) throw noReply(name);
+        this.#pipeline._queue.push(command);
+        return this.#pipeline;
     }
 }
 

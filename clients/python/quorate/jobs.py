@@ -77,7 +77,7 @@ class NewJob:
     backoff: float | None = None
 
     def line(self, queue: str, serializer: Serializer) -> Line:
-        if isinstance(self.after, str):
+        if isinstance(self.after, str | bytes):
             raise TypeError("after must be a list of job IDs")
         return [
             *("QADD", queue, *_payload(self.data, serializer)),

@@ -1,7 +1,10 @@
 // Each form that a user of ioredis may write on the transaction of a job, a subscriber or a lock either works or throws: transactions.mjs ADDRESS.
 import assert from "node:assert/strict";
+import { Buffer } from "node:buffer";
 import { writeFileSync } from "node:fs";
-import { Queue, Subscriber, connect, withLock } from "quorate";
+import { format, inspect } from "node:util";
+import v8 from "node:v8";
+import { Call, Queue, Subscriber, connect, withLock } from "quorate";
 import { address, runAll } from "./support.mjs";
 
 const db = await connect(address);
@@ -22,17 +25,36 @@ const FORMS = [
     [(t, k) => t.incr(k).execBuffer(), /do not execute/],
     [(t, k) => t.incr(k).call("EXEC"), /cannot contain EXEC/],
     [(t, k) => t.incr(k).discard().incr(k), /cannot contain DISCARD/],
-    [(t, k) => t.multi().incr(k), /cannot contain MULTI/],
+    [(t, k) => t.multi().incr(k), 1],
+    [(t, k) => t.multi([["incr", k]]), /cannot contain MULTI/],
+    [(t, k) => t.multi().incr(k).exec(), /do not execute/],
     [(t, k) => t.watch(k).incr(k), /cannot contain WATCH/],
     [(t, k) => t.incr(k).reset(), /cannot contain RESET/],
     [(t, k) => t.incr(k).select(1), /SELECT/],
     [(t, k) => t.set(k, Number(t.get(k)) + 1), /no reply/],
     [(t, k) => t.set(k, t.get(k)), /no reply/],
+    [async (t, k) => (await t.lpop(`${k}:list`), t.incr(k)), 1],
+    [async (t, k) => void (await Promise.all([t.incr(k), t.incr(k)])), 2],
+    [(t, k) => t.set(`${k}:${t.incr(k)}`, 1), /no reply/],
+    [(t, k) => t.set(k + t.incr(k), 1), /no reply/],
+    [(t, k) => t.set(k, t.incr(k).toString()), /no reply/],
+    [(t, k) => t.set(k, JSON.stringify({ id: t.incr(k) })), /no reply/],
+    [(t, k) => t.set(k, JSON.stringify(t)), /no reply/],
+    [(t, k) => t.hset(`${k}:hash`, { id: t.incr(k) }), /no reply/],
+    [(t, k) => t.set(k, t.hgetall(k).name), /no reply/],
+    [(t, k) => t.set(k, t.lrange(k, 0, -1).length), /no reply/],
+    [(t, k) => t.set(k, JSON.stringify({ ...t.hgetall(k) })), /no reply/],
+    [(t, k) => t.incr(k).get(k, () => {}), /no reply/],
+    [async (t, k) => t.set(k, (await t.lpop(k)) ?? 0), /no reply/],
+    [async (t, k) => t.set(k, (await t.lpop(k, 2)).length), /no reply/],
+    [async (t, k) => t.set(k, (await t.get(k)) === "a" ? 1 : 2), /no reply/],
+    [async (t, k) => (await t.exists(k)) && t.incr(k), /no reply/],
+    [async (t, k) => void ((await t.incr(k).getbit(k, 0)) || t.incr(k)), /no reply/],
     [(t, k) => (function* () { yield t.incr(k); })(), /generator/],
 ];
-// The transaction of a lock returns the replies to its reads.
-const AWAITED_READ = [async (t, k) => (await t.exists(k)) && t.incr(k), /no reply/];
-const HANDLER_FORMS = [...FORMS, AWAITED_READ];
+// Only the transaction of a lock returns the replies to its reads.
+const RETURNED_READ = [(t, k) => t.incr(k).get(k), /no reply/];
+const HANDLER_FORMS = [...FORMS, RETURNED_READ];
 
 /** `commit` gets a form, its key and its position. */
 async function check(name, forms, commit) {
@@ -70,7 +92,55 @@ await runAll({
     "the forms under a lock": (name) => withLock(db, name, async (lock) => {
         await check(name, FORMS, (form, key) => lock.transaction((transaction) => form(transaction, key)));
         assert.deepEqual(await lock.transaction(async (t) => t.hset(`${name}:h`, { a: 1 }).hgetall(`${name}:h`)), [1, { a: "1" }]);
+        assert.deepEqual(await lock.transaction((t) => Promise.all([t.hlen(`${name}:h`), t.hget(`${name}:h`, "a")])), [1, "1"]);
     }),
+
+    async "a result has null in place of the return value of a write"(name) {
+        const handler = ({ id, transaction }) => ({ all: [1, 2].map(() => transaction.incr(id)), transaction });
+        writeFileSync("nesting.mjs", `export default ${handler};`);
+        for (const [at, options] of [{}, { processes: "nesting.mjs" }].entries()) {
+            const queue = new Queue(db, `${name}:${at}`);
+            const worker = queue.worker(handler, options);
+            const id = await queue.add(null, { id: `${name}:${at}:n`, tries: 1 });
+            assert.deepEqual([await queue.result(id), await db.get(id)], [{ all: [null, null], transaction: null }, "2"]);
+            await worker.close();
+        }
+    },
+
+    async "the return value of a command is no data, and does not show the client"(name) {
+        const queue = new Queue(db, name);
+        const worker = queue.worker(async ({ progress, transaction }) => {
+            const id = transaction.incr(`${name}:n`);
+            assert.throws(() => queue.addTo(transaction, { id }), /no reply/);
+            await assert.rejects(queue.add({ id }), /no reply/);
+            await assert.rejects(queue.add(null, { after: [id] }), /no reply/);
+            await assert.rejects(progress({ id }), /no reply/);
+            assert.throws(() => new Call("GET", id), /no reply/);
+            assert.throws(() => format("%s", id), /no reply/);
+            assert.throws(() => v8.serialize({ id }), /could not be cloned/);
+            assert.doesNotMatch(inspect([id, transaction], { depth: null }), /password/);
+            return { value: transaction.get(name) };
+        }, quiet);
+        await assert.rejects((await queue.submit(null, { tries: 1 })).result(), /cannot be serialized.*GET has no reply/);
+        await worker.close();
+    },
+
+    async "only an ID names a job"(name) {
+        const queue = new Queue(db, name);
+        const handle = await queue.submit(null);
+        for (const wrong of [handle, await handle.info(), Promise.resolve(handle.uid), [handle.uid, handle.uid], undefined, null]) {
+            await assert.rejects(queue.add(null, { after: [wrong] }), /must be a string/);
+            await assert.rejects(queue.addMany([{ data: null, after: [wrong] }]), /must be a string/);
+            await assert.rejects(queue.addSaga(wrong, [{ data: null }]), /must be a string/);
+            for (const method of ["job", "result", "cancel", "retry"]) await assert.rejects(queue[method](wrong), /must be a string/);
+        }
+        for (const option of ["id", "group", "task"]) await assert.rejects(queue.add(null, { [option]: handle }), /must be a string/);
+
+        const ids = [7, Buffer.from("bytes"), { toString: () => "custom" }];
+        for (const id of ids) await queue.add(null, { id });
+        const dependent = await queue.submit(null, { after: [handle.uid, ...ids] });
+        assert.equal((await dependent.info()).inputs.length, 4);
+    },
 
     async "a transaction refuses commands after its end"(name) {
         const [queue, kept] = [new Queue(db, name), []];

@@ -3,6 +3,8 @@
 The application gets a guard, never the pipeline that is committed. A guard has the class of that pipeline, because redis-py checks for it,
 but it holds no commands and no connection. Each of its commands passes through `Recording.add`. The rest of the pipeline's interface is
 refused, unless this module lists it.
+
+A queued command returns a `Placeholder`. The application can chain commands on it, await it, return it or discard it. Any other use raises.
 """
 
 from __future__ import annotations
@@ -10,33 +12,39 @@ from __future__ import annotations
 import functools
 import inspect
 import os
-import re
 from collections.abc import Callable, Generator, Sequence
-from typing import Any, NoReturn, Self
+from typing import Any, NamedTuple, NoReturn, Self
 
 import redis
 
 from .client import Client
 from .protocol import name_of, text, words
+from .reads import READS
 from .runtime import Steps
 
 # These would end the transaction before its acknowledgement, or take over its connection.
 _CONTROL_COMMANDS = {"multi", "exec", "discard", "reset", "quit", "monitor", "subscribe", "psubscribe", "ssubscribe"}
 _READ_ONLY_FORMS = {"eval": "EVAL_RO", "evalsha": "EVALSHA_RO", "fcall": "FCALL_RO"}
-# The reply to these is no condition, so `transaction.incr(key) and None` is no mistake.
-_UNCONDITIONAL = {"incr", "incrby", "hincrby", "mset", "setex", "psetex", "lpush", "rpush", "xadd", "unwatch"}
+# The reply to these is true, so `transaction.lpush(key, 1) and None` is no mistake.
+_ALWAYS_TRUE = {"mset", "setex", "psetex", "lpush", "rpush"}
 _SET_CONDITIONS = {"NX", "XX", "GET", "IFEQ", "IFNE", "IFDEQ", "IFDNE"}
-# The common reads. A handler that awaits or returns one of them expects its reply.
-_READS = re.compile(
-    r"(m|h|hm|json\.m?)?get|hgetall|h?exists|p?ttl|type|(h|l|x|str)len|h?keys|hvals|lrange|lindex|smembers|sm?ismember|[sz]card|zm?score|zcount"
-    r"|z(rev)?ran(k|ge|geby.*)|x(rev)?range|qinfo"
-)
 # The methods of redis-py's client and pipeline, other than commands, that a guard inherits.
 _INHERITED = {"get_encoder", "get_connection_kwargs", "set_response_callback"}
 
 
 class Misuse(TypeError):
     """A use of a transaction that would lose its commands, or commit them apart from the acknowledgement."""
+
+
+def _no_reply(command: str) -> Misuse:
+    return Misuse(f"{command.upper()} has no reply until its transaction commits: read with the client, or between watch() and multi()")
+
+
+class _Block(NamedTuple):
+    """The state of a transaction at the start of a `with` block."""
+
+    length: int
+    is_reading: bool
 
 
 class Recording:
@@ -48,15 +56,32 @@ class Recording:
         self._is_closed = False
         self._pid = os.getpid()
         self._unawaited: list[str] = []
-        # For each open `with` block, the number of commands before it.
-        self._blocks: list[int] = []
+        self._blocks: list[_Block] = []
         self._misuse: Misuse | None = None
+        # A failed block has left the transaction empty, so the application may begin again with watch() or multi().
+        self._may_start_over = False
+        # A read that the application has awaited, and whose reply `execute` has not returned yet.
+        self._awaited_read: str | None = None
 
-    def guard(self, reply_to: str | None = None) -> Any:
-        """With `reply_to`, the guard stands in place of the reply to that command."""
-        guard: Any = object.__new__(_guard_class(self.pipeline.__class__))
-        guard._recording, guard._reply_to = self, reply_to
+    def guard(self) -> Any:
+        return self._new(_guard_class(self.pipeline.__class__))
+
+    def placeholder(self, command: str, is_true: bool, is_awaited: bool = False) -> Any:
+        placeholder = self._new(_placeholder_class(self.pipeline.__class__))
+        placeholder._command = command
+        placeholder._is_true = is_true
+        placeholder._is_awaited = is_awaited
+        return placeholder
+
+    def _new(self, guard_class: type) -> Any:
+        guard: Any = object.__new__(guard_class)
+        guard._recording = self
         return guard
+
+    @property
+    def _is_reading(self) -> bool:
+        """Between WATCH and multi(), redis-py sends each command at once."""
+        return getattr(self.pipeline, "watching", False) and not self.pipeline.explicit_transaction
 
     def close(self) -> None:
         self._is_closed = True
@@ -71,6 +96,8 @@ class Recording:
         """Raises an error if a commit would not do what the application has written."""
         if self._misuse:
             raise self._misuse
+        if self._awaited_read:
+            raise _no_reply(self._awaited_read)
         if self._unawaited:
             raise Misuse(f"{self._unawaited[0].upper()} was not awaited: await WATCH, and each command between it and multi()")
 
@@ -78,25 +105,29 @@ class Recording:
         if selected and int(selected[-1]) != int(self.client.db.get_connection_kwargs().get("db", 0)):
             raise Misuse("a transaction with SELECT must end in the database of its client")
 
-    def add(self, guard: Guard, args: Sequence[Any], options: dict[str, Any]) -> Any:
+    def add(self, args: Sequence[Any], options: dict[str, Any]) -> Any:
         self.check_open()
-        name, pipeline = name_of(args), self.pipeline
+        for argument in args:
+            if isinstance(argument, Placeholder):
+                raise _no_reply(argument._command)
+
+        name = name_of(args)
         if name in _CONTROL_COMMANDS:
             raise Misuse(f"this transaction cannot contain {name.upper()}")
-        if name == "watch" and pipeline.explicit_transaction:
-            raise redis.RedisError("WATCH must come before multi()")
+        if name == "watch":
+            self.start_over()
+            if self.pipeline.explicit_transaction:
+                raise redis.RedisError("WATCH must come before multi()")
 
-        if name == "watch" or (getattr(pipeline, "watching", False) and not pipeline.explicit_transaction):
+        if name == "watch" or self._is_reading:
             self._unawaited.append(name)
             return self.client.runtime.drive(self._send_now(name, args, options))
 
-        pipeline.execute_command(*args, **options)
-        if not _is_unconditional(name, args):
-            return self.guard(name)
-        return guard if guard._reply_to is None else self.guard()
+        self.pipeline.execute_command(*args, **options)
+        return self.placeholder(name, _has_true_reply(name, args))
 
     async def _send_now(self, name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
-        """Between WATCH and multi(), redis-py sends each command at once. A write would take effect outside the transaction."""
+        """Sends WATCH or a read. A write would take effect outside the transaction."""
         self._unawaited.remove(name)
         self.check_open()
         if name == "watch":
@@ -108,50 +139,84 @@ class Recording:
             raise Misuse(f"{name.upper()} would take effect outside the transaction: after watch(), call multi() before the first write")
         return await self.client.runtime.request(self.pipeline.execute_command(*args, **options))
 
+    def expect_reply(self, command: str) -> None:
+        """The application awaits or returns a command. For a read, only a later `execute` can give that a purpose."""
+        if command not in READS:
+            return
+        if self.execute is None:
+            raise _no_reply(command)
+        self._awaited_read = command
+
+    def execute_now(self, raise_on_error: bool) -> Any:
+        self.check_open()
+        if self.execute is None:
+            raise Misuse("do not execute this transaction: it is committed when the handler returns")
+        self._awaited_read = None
+        self.check_complete()
+
+        self._restart_blocks()
+        return self.client.runtime.drive(self.execute(self.pipeline, raise_on_error))
+
     def reset(self) -> Any:
         """Discards the commands at once, because an asyncio handler may not await the end of WATCH."""
         self.check_open()
         self.pipeline.command_stack = []
-        self._blocks = [0] * len(self._blocks)
+        self._restart_blocks()
         return self.pipeline.reset()
+
+    def _restart_blocks(self) -> None:
+        """The pipeline is being emptied, so all later commands belong to the open blocks."""
+        self._blocks = [_Block(0, False)] * len(self._blocks)
 
     def enter_block(self) -> None:
         self.check_open()
-        self._blocks.append(len(self.pipeline))
+        self._blocks.append(_Block(len(self.pipeline), self._is_reading))
 
-    async def exit_block(self, error: BaseException | None) -> None:
-        """The commands of a block stay for the commit, unless the block has raised an exception."""
+    def exit_block(self, error: BaseException | None) -> None:
+        """An exception discards the commands of a block. WATCH stays, because later writes may depend on what the handler has read."""
         start = self._blocks.pop()
         if error is None or self._is_closed:
             return
         # A handler that catches this error must not complete without the commands of the block.
         if isinstance(error, Misuse):
             self._misuse = error
-        if start == 0:
-            await self.client.runtime.resolve(self.pipeline.reset())
-        else:
-            del self.pipeline.command_stack[start:]
+        del self.pipeline.command_stack[start.length :]
+
+        # As after a block of redis-py, the next call can be a write, watch() or multi().
+        is_still_reading = start.is_reading and self._is_reading
+        if start.length == 0 and not is_still_reading:
+            self.pipeline.explicit_transaction = True
+            self._may_start_over = True
+
+    def start_over(self) -> None:
+        """Allows watch() and multi() again if no command has followed a failed block."""
+        if self._may_start_over and len(self.pipeline) == 0:
+            self.pipeline.explicit_transaction = False
+        self._may_start_over = False
 
 
-def _is_unconditional(name: str, args: Sequence[Any]) -> bool:
+def _has_true_reply(name: str, args: Sequence[Any]) -> bool:
     if name == "set":
         return not any(isinstance(word, str | bytes) and text(word).upper() in _SET_CONDITIONS for word in args[3:])
-    return name in _UNCONDITIONAL
+    if name in ("incrby", "hincrby"):
+        # An application that counts down tests for zero.
+        return isinstance(args[-1], int) and args[-1] > 0
+    if name == "xadd":
+        return b"NOMKSTREAM" not in args
+    return name in _ALWAYS_TRUE
 
 
 def result_of(returned: Any) -> Any:
     """A handler such as `lambda job: job.transaction.incr(key)` has no result."""
-    if not isinstance(returned, Guard):
-        return returned
-    returned._refuse_if_read()
-    return None
+    if isinstance(returned, Placeholder):
+        returned._recording.expect_reply(returned._command)
+    return None if isinstance(returned, Guard) else returned
 
 
 class Guard:
     """A mixin for a pipeline class."""
 
     _recording: Recording
-    _reply_to: str | None
 
     def __getattr__(self, name: str) -> Any:
         if name == "_recording":
@@ -164,7 +229,7 @@ class Guard:
     # Commands
 
     def execute_command(self, *args: Any, **options: Any) -> Any:
-        return self._recording.add(self, args, options)
+        return self._recording.add(args, options)
 
     pipeline_execute_command = execute_command
 
@@ -173,22 +238,19 @@ class Guard:
 
     def unwatch(self) -> Any:
         self._recording.check_open()
+        self._recording.start_over()
         return self._recording.pipeline.unwatch()
 
     def multi(self) -> None:
         self._recording.check_open()
+        self._recording.start_over()
         self._recording.pipeline.multi()
 
     def reset(self) -> Any:
         return self._recording.reset()
 
     def execute(self, raise_on_error: bool = True) -> Any:
-        recording = self._recording
-        recording.check_open()
-        if recording.execute is None:
-            raise Misuse("do not execute this transaction: it is committed when the handler returns")
-        recording.check_complete()
-        return recording.client.runtime.drive(recording.execute(recording.pipeline, raise_on_error))
+        return self._recording.execute_now(raise_on_error)
 
     def json(self, *args: Any, **options: Any) -> Any:
         return self._command_group("json", args, options)
@@ -204,51 +266,35 @@ class Guard:
         group.pipeline = _refusal("pipeline")
         return group
 
-    # A queued command has no reply yet. In its place, the application gets a guard on which it can chain further commands.
-
-    def _refuse_reply(self) -> NoReturn:
-        command = self._reply_to.upper() if self._reply_to else "a command"
-        raise Misuse(f"{command} has no reply until its transaction commits: read with the client, or between watch() and multi()")
-
-    def _refuse_if_reply(self) -> None:
-        if self._reply_to is not None:
-            self._refuse_reply()
-
-    def _refuse_if_read(self) -> None:
-        if self._recording.execute is None and _READS.fullmatch(self._reply_to or ""):
-            self._refuse_reply()
-
-    def __bool__(self) -> bool:
-        self._refuse_if_reply()
-        return True
-
     def __len__(self) -> int:
-        self._refuse_if_reply()
         return len(self._recording.pipeline)
 
-    def __str__(self) -> str:
-        self._refuse_if_reply()
-        return repr(self)
-
-    def __eq__(self, other: object) -> bool:
-        if isinstance(other, Guard):
-            return self._recording is other._recording
-        if isinstance(other, bytes | str | int | float):
-            self._refuse_reply()
-        self._refuse_if_reply()
-        return False
-
-    def __hash__(self) -> int:
-        return id(self._recording)
-
     def __iter__(self) -> NoReturn:
-        self._refuse_reply()
+        """Python would otherwise call `__getitem__`, which is GET, without end."""
+        raise Misuse("a transaction is not iterable")
 
     def __getitem__(self, key: Any) -> Any:
-        self._refuse_if_reply()
-        if isinstance(value := super().__getitem__(key), Guard):  # type: ignore[misc]
-            value._refuse_reply()
+        if isinstance(value := super().__getitem__(key), Placeholder):  # type: ignore[misc]
+            value._refuse()
         return value
+
+
+class Placeholder(Guard):
+    """What a queued command returns in place of its reply. Python itself refuses the operators that a pipeline lacks, such as `+` and `<`."""
+
+    _command: str
+    _is_true: bool
+    _is_awaited: bool
+
+    def _refuse(self, *_: object) -> NoReturn:
+        raise _no_reply(self._command)
+
+    __str__ = __repr__ = __format__ = __bytes__ = __int__ = __float__ = __reduce_ex__ = _refuse
+    __eq__ = __ne__ = __hash__ = _refuse
+    __len__ = __iter__ = __contains__ = __getitem__ = __setitem__ = __delitem__ = _refuse
+
+    def __bool__(self) -> bool:
+        return self._is_true or self._refuse()
 
 
 class _ThreadGuard(Guard):
@@ -257,7 +303,7 @@ class _ThreadGuard(Guard):
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._recording.client.runtime.drive(self._recording.exit_block(error))
+        self._recording.exit_block(error)
 
     def close(self) -> None:
         """The commands stay for the commit, which also returns the connection."""
@@ -269,10 +315,9 @@ class _AsyncioGuard(Guard):
         return self
 
     async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        await self._recording.exit_block(error)
+        self._recording.exit_block(error)
 
     def __await__(self) -> Generator[Any, None, Self]:
-        self._refuse_if_read()
         yield from ()
         return self
 
@@ -281,19 +326,46 @@ class _AsyncioGuard(Guard):
 
     close = aclose
 
-    def register_script(self, script: Any) -> AsyncioScript:
-        return AsyncioScript(self, script)  # type: ignore[arg-type]
+
+class _AsyncioPlaceholder(Placeholder):
+    """It is also a coroutine that ends at its first step, because `asyncio.create_task` accepts the call of a script."""
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        self._recording.expect_reply(self._command)
+        yield from ()
+        return self._recording.placeholder(self._command, self._is_true, is_awaited=True)
+
+    def send(self, value: None) -> Any:
+        return self.__await__().send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self.__await__().throw(*error)
+
+    def __hash__(self) -> int:  # type: ignore[override]
+        """`asyncio.gather` puts its arguments in a dictionary."""
+        return self._refuse() if self._is_awaited else id(self)
 
 
-class AsyncioScript(redis.commands.core.AsyncScript):
-    """Like any other command, a script joins a guarded transaction whether or not its call is awaited."""
+def _queue_scripts_when_called() -> None:
+    """Makes an asyncio script join a guarded transaction whether or not its call is awaited, like any other command.
 
-    def __call__(self, keys: Any = None, args: Any = None, client: Any = None) -> Any:
-        target: Any = self.registered_client if client is None else client
+    This has to change the class of redis-py: the script may belong to any client, and a call that is not awaited never reaches the guard.
+    """
+    script_class: Any = redis.commands.core.AsyncScript
+    call_of_redis_py = script_class.__call__
+
+    @functools.wraps(call_of_redis_py)
+    def call(script: Any, keys: Any = None, args: Any = None, client: Any = None) -> Any:
+        target: Any = script.registered_client if client is None else client
         if not isinstance(target, Guard):
-            return super().__call__(keys, args, client)
+            return call_of_redis_py(script, keys, args, client)
         keys = tuple(keys or ())
-        return target.execute_command("EVAL", self.script, len(keys), *keys, *(args or ()))
+        return target.execute_command("EVAL", script.script, len(keys), *keys, *(args or ()))
+
+    script_class.__call__ = call
+
+
+_queue_scripts_when_called()
 
 
 def _refusal(name: str) -> Callable[..., NoReturn]:
@@ -312,3 +384,10 @@ def _guard_class(pipeline_class: type) -> type:
     methods = {name for base in (library.Redis, library.Pipeline) for name, value in vars(base).items() if inspect.isfunction(value)}
     refused = {name for name in methods - _INHERITED if not name.startswith("_") and not hasattr(mixin, name)} | {"discard"}
     return type("Transaction", (mixin, pipeline_class), {name: _refusal(name) for name in refused})
+
+
+@functools.cache
+def _placeholder_class(pipeline_class: type) -> type:
+    guard_class = _guard_class(pipeline_class)
+    mixin = _AsyncioPlaceholder if issubclass(guard_class, _AsyncioGuard) else Placeholder
+    return type("Placeholder", (mixin, guard_class), {})

@@ -4,7 +4,6 @@ from typing import Any
 
 import redis.asyncio
 
-from .._core.recording import AsyncioScript
 from .._core.retries import NumberedClient, NumberedPipeline
 from ._runtime import ASYNCIO
 
@@ -19,9 +18,6 @@ class Redis(NumberedClient, redis.asyncio.Redis):  # type: ignore[misc]  # The b
 
     def pipeline(self, transaction: bool = True, shard_hint: str | None = None) -> "Pipeline":
         return Pipeline(self, transaction, shard_hint)
-
-    def register_script(self, script: Any) -> AsyncioScript:  # type: ignore[override]
-        return AsyncioScript(self, script)
 
 
 class Pipeline(NumberedPipeline, redis.asyncio.client.Pipeline):  # type: ignore[misc]
