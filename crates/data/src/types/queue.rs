@@ -22,6 +22,7 @@
 //! | `time_zone` | the bundled time zones of cron schedules |
 //! | `rate_limit` | claims per time window, for the queue and for each group |
 //! | `dependencies` | jobs that wait for other jobs |
+//! | `lost` | the jobs that have left the queue and that a dependent would miss |
 //! | `results` | results with their retention, and progress |
 //! | `reserved` | names that are blocked because a worker may still be running |
 //! | `owners` | the users that own jobs with CALL |
@@ -38,6 +39,7 @@ mod groups;
 mod index;
 mod job;
 mod lifecycle;
+mod lost;
 mod merge;
 mod names;
 mod owners;
@@ -58,6 +60,7 @@ use quorate_memory::footprint;
 use crate::level::Behaviour;
 use crate::tree::Tree;
 use groups::Groups;
+use lost::LostJobs;
 use rate_limit::QueueWindow;
 use reserved::{Reservation, Reserved};
 
@@ -149,8 +152,7 @@ pub struct Queue {
     settings: Settings,
     /// The highest job number assigned so far.
     last_number: u64,
-    /// The highest number of a job that was [lost](Self::may_have_lost), or 0.
-    last_lost: u64,
+    lost: LostJobs,
     jobs: Tree<Arc<Job>>,
     /// Jobs by name: index 0 for unfinished jobs, index 1 for finished ones.
     names: [Tree<(Box<[u8]>, u64)>; 2],
@@ -226,7 +228,7 @@ impl Queue {
         Self {
             settings,
             last_number: last,
-            last_lost: 0,
+            lost: LostJobs::default(),
             jobs: Tree::new(),
             names: [Tree::new(), Tree::new()],
             waiting: Tree::new(),
@@ -362,12 +364,13 @@ impl Queue {
         let sample: usize = self.jobs.iter().take(10).map(of_job).sum();
         self.jobs.len() * 350
             + (self.dependents.len() + self.readers.len()) * DEPENDENCY_BYTES
+            + self.lost.memory_bytes()
             + sample / self.jobs.len().clamp(1, 10) * self.jobs.len()
     }
 }
 
 footprint!(
     Queue: jobs, names, waiting, groups, calls, claimed, tokens, by_deadline, compensating, dead_letters, finished_sagas, results,
-    dependents, readers, requests, owned, paused, reserved; settings, last_number, ready_to, checked_until_ms, dependent_jobs, retained,
-    last_lost, window, reserves_names, cancels_schedules, identifies_jobs, notes_lost_jobs
+    dependents, readers, requests, owned, paused, reserved, lost; settings, last_number, ready_to, checked_until_ms, dependent_jobs, retained,
+    window, reserves_names, cancels_schedules, identifies_jobs, notes_lost_jobs
 );

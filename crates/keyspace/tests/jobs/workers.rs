@@ -157,9 +157,11 @@ pub(crate) fn a_result_lasts_while_a_dependent_may_run() {
     }
 }
 
+/// Passes the queue through its `DUMP` payload.
+const COPY: &str = r#"EVAL "return redis.call('RESTORE', 'q', 0, redis.call('DUMP', 'q'), 'REPLACE')" 0"#;
+
 #[test]
 pub(crate) fn a_lost_dependency_fails_its_dependents() {
-    const COPY: &str = r#"EVAL "return redis.call('RESTORE', 'q', 0, redis.call('DUMP', 'q'), 'REPLACE')" 0"#;
     for (setting, end, state) in [
         ("KEEP 5", "QACK q TOKEN", "waiting"),
         ("KEEP 5", "QCOMPLETE q TOKEN 42", "waiting"),
@@ -199,6 +201,26 @@ pub(crate) fn a_lost_dependency_fails_its_dependents() {
             }
         }
     }
+}
+
+#[test]
+fn a_loss_fails_only_the_dependents_of_that_job() {
+    let mut c = Cluster::at_level(9, 1);
+    let state_after = |c: &mut Cluster, id: &str| {
+        let dependent = c.run(&format!("QADD q x ID after-{id} AFTER {id} WITHUID"));
+        c.settle();
+        c.job("q", &dependent, "state")
+    };
+    c.run("QADD q x ID done");
+    finish(&mut c, "done", "QACK q TOKEN");
+    for line in ["QADD q x ID named", "QADD q x", "QJOB CANCEL q named"] {
+        c.run(line);
+    }
+    assert_eq!(state_after(&mut c, "2"), "waiting", "no job without a name was lost");
+
+    assert_eq!([c.run("QJOB CANCEL q 3"), c.run(COPY)], ["1", "+OK"]);
+    let states = ["quorate:job:1", "1", "quorate:job:2", "3", "99"].map(|id| state_after(&mut c, id));
+    assert_eq!(states, ["waiting", "waiting", "dead", "dead", "waiting"]);
 }
 
 #[test]

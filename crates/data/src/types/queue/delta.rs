@@ -133,7 +133,7 @@ impl Queue {
         }
         self.window = head.window;
         self.groups.set_window(head.groups.window().clone());
-        (self.settings, self.last_number, self.last_lost) = (head.settings, head.last_number, head.last_lost);
+        (self.settings, self.last_number, self.lost) = (head.settings, head.last_number, head.lost.clone());
         (self.ready_to, self.checked_until_ms) = (head.ready_to, head.checked_until_ms);
     }
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use quorate_inject::{Bug, is_injected};
 
 use super::index::numbers_at;
+use super::names::parse_number;
 use super::{Job, Queue, State, add, remove_sorted};
 
 /// The most jobs that one job waits for, and the most jobs that `QADD` lets wait for one job.
@@ -35,10 +36,17 @@ impl Queue {
     }
 
     /// Whether a job that has left the queue may have been lost: cancelled, dropped as a dead-letter job, or dropped with its result.
-    /// Otherwise it has completed without a result. The queue remembers only the last lost job, so it suspects all earlier ones.
+    /// Otherwise it has completed without a result. After many losses, the queue also suspects its oldest completed jobs.
     #[must_use]
     pub fn may_have_lost(&self, number: u64) -> bool {
-        number <= self.last_lost && !is_injected(Bug::LostDependencyIsIgnored)
+        self.lost.contains(number) && !is_injected(Bug::LostDependencyIsIgnored)
+    }
+
+    /// The number of the lost job that may have had this generated ID. In a queue whose lost jobs all had names, a number is only a name.
+    #[must_use]
+    pub fn lost_with_generated_id(&self, id: &[u8]) -> Option<u64> {
+        let is_lost = |number: &u64| self.job(*number).is_none() && self.may_have_lost(*number);
+        parse_number(id).filter(|number| self.lost.has_generated_id && is_lost(number))
     }
 
     /// Whether a job of this queue has, or had, this number.

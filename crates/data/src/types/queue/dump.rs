@@ -25,6 +25,7 @@ use std::sync::Arc;
 
 use quorate_inject::{Bug, is_injected};
 
+use super::lost::LostJobs;
 use super::snapshot::{put_job, take_job};
 use super::{
     ClaimRequest, DEPENDENCIES_MAX, DEPENDENCY_BYTES, Job, JobOutcome, PROGRESS_BYTES_MAX, Queue,
@@ -68,7 +69,7 @@ pub type Owner<'a> = Option<&'a [u8]>;
 pub struct PortableQueue<'a> {
     settings: Settings,
     last: u64,
-    last_lost: u64,
+    lost: LostJobs,
     owners: Vec<Owner<'a>>,
     /// Names, and until when they are reserved.
     reserved: Vec<(&'a [u8], u64)>,
@@ -105,14 +106,14 @@ impl Queue {
             self.settings;
         let flags = u64::from(is_paused)
             | (u64::from(self.settings.has_extension()) << 1)
-            | (u64::from(self.last_lost > 0) << 2);
+            | (u64::from(!self.lost.is_empty()) << 2);
         let head = [self.last_number, tries, backoff_ms, limit, group_limit, max, keep, flags];
         head.into_iter().for_each(|number| put_varint(out, number));
         if self.settings.has_extension() {
             self.settings.put_extension(out);
         }
-        if self.last_lost > 0 {
-            put_varint(out, self.last_lost);
+        if !self.lost.is_empty() {
+            self.lost.put(out);
         }
         put_varint(out, owners.len() as u64);
         for owner in owners {
@@ -152,9 +153,9 @@ impl<'a> PortableQueue<'a> {
         if settings.retain_ms > YEAR_MS {
             return Err(PayloadError::Format);
         }
-        let last_lost = if flags & 4 != 0 { take_in(body, 1, last)? } else { 0 };
+        let lost = if flags & 4 != 0 { LostJobs::take(body, last)? } else { LostJobs::default() };
         let mut queue =
-            Self { settings, last, last_lost, owners: Vec::new(), reserved: Vec::new(), jobs: Vec::new() };
+            Self { settings, last, lost, owners: Vec::new(), reserved: Vec::new(), jobs: Vec::new() };
         for _ in 0..take_in(body, 0, OWNERS_MAX)? {
             queue.owners.push(if take_in(body, 0, 1)? == 1 { Some(take_bytes(body)?) } else { None });
         }
@@ -204,11 +205,8 @@ impl<'a> PortableQueue<'a> {
     #[must_use]
     pub fn into_queue(self, users: &[u64], now_ms: u64) -> Queue {
         // Which jobs are due follows from the clock of this cluster.
-        let mut queue = Queue {
-            ready_to: (now_ms, u64::MAX),
-            last_lost: self.last_lost,
-            ..Queue::new(self.settings, self.last)
-        };
+        let mut queue =
+            Queue { ready_to: (now_ms, u64::MAX), lost: self.lost, ..Queue::new(self.settings, self.last) };
         for (token, (name, until_ms)) in (FIRST_REVOKED_TOKEN..).zip(self.reserved) {
             queue.reserved.insert(Reservation { token, until_ms, name: name.into() });
         }

@@ -157,8 +157,9 @@ impl Queue {
     /// Removes a job that was cancelled, has failed, or is past its retention.
     pub(super) fn remove(&mut self, number: u64) {
         let is_loss = |job: &Job| !job.is_done() || job.result.is_some();
-        if self.notes_lost_jobs && self.job(number).is_some_and(is_loss) {
-            self.last_lost = self.last_lost.max(number);
+        if let Some(job) = self.job(number).filter(|job| self.notes_lost_jobs && is_loss(job)) {
+            self.lost.has_generated_id |= job.name.is_empty();
+            self.lost.insert(number, number);
         }
         self.remove_completed(number);
     }

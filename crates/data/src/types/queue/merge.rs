@@ -25,7 +25,7 @@ impl Queue {
         let shift = self.last_number.saturating_sub(base.last_number);
         let renumber = |number: u64| if number > base.last_number { number + shift } else { number };
         self.last_number = self.last_number.max(changed.last_number.checked_add(shift)?);
-        self.last_lost = self.last_lost.max(renumber(changed.last_lost));
+        self.lost.add_shifted(&changed.lost, base.last_number, shift);
         let mut numbers = changed.changed_jobs(base);
         numbers.sort_unstable();
         numbers.dedup();

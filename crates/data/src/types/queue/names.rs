@@ -8,7 +8,7 @@ use crate::level::Behaviour;
 use crate::number::parse_i64;
 
 /// Parses a job number as a queue writes it.
-fn parse_number(text: &[u8]) -> Option<u64> {
+pub(super) fn parse_number(text: &[u8]) -> Option<u64> {
     u64::try_from(parse_i64(text)?).ok()
 }
 

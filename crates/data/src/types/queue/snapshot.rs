@@ -5,6 +5,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use super::lost::LostJobs;
 use super::{
     ClaimRequest, Details, Job, JobOutcome, Queue, Rate, Reservation, Saga, Settings, State, Step, Task,
 };
@@ -16,7 +17,7 @@ use crate::varint::{DecodeError, put_bytes, put_varint, take_bytes, take_varint}
 const RESERVATION: u8 = 0;
 /// Added to the number of a job's state if the fields of [`put_extension`] follow its reason.
 const HAS_EXTENSION: u64 = 16;
-/// Added to the header's flag for a paused queue if the number of the last lost job follows it.
+/// Added to the header's flag for a paused queue if the lost jobs follow it.
 const HAS_LOST_JOB: u64 = 2;
 
 impl Collection for Queue {
@@ -40,15 +41,15 @@ impl Collection for Queue {
 impl Queue {
     pub(super) fn put_head(&self) -> Vec<u8> {
         let Settings { tries, backoff_ms, limit, group_limit, max_len, keep, is_paused, .. } = self.settings;
-        let flags = u64::from(is_paused) | if self.last_lost > 0 { HAS_LOST_JOB } else { 0 };
+        let flags = u64::from(is_paused) | if self.lost.is_empty() { 0 } else { HAS_LOST_JOB };
         let settings = [tries, backoff_ms, limit, group_limit, max_len, keep, flags];
         let mut out = Vec::new();
         [self.last_number, self.ready_to.0, self.ready_to.1, self.checked_until_ms]
             .iter()
             .chain(&settings)
             .for_each(|n| put_varint(&mut out, *n));
-        if self.last_lost > 0 {
-            put_varint(&mut out, self.last_lost);
+        if !self.lost.is_empty() {
+            self.lost.put(&mut out);
         }
         if self.settings.has_extension() {
             self.settings.put_extension(&mut out);
@@ -263,7 +264,11 @@ impl QueueBuilder {
                 flags,
             ] = numbers;
             let is_paused = flags & !HAS_LOST_JOB == 1;
-            let last_lost = if flags & HAS_LOST_JOB != 0 { take_varint(&mut field)? } else { 0 };
+            let lost = if flags & HAS_LOST_JOB != 0 {
+                LostJobs::take(&mut field, last)?
+            } else {
+                LostJobs::default()
+            };
             let mut settings = Settings {
                 tries,
                 backoff_ms,
@@ -280,7 +285,7 @@ impl QueueBuilder {
             self.queue = Queue {
                 ready_to: (ready_ms, ready_number),
                 checked_until_ms,
-                last_lost,
+                lost,
                 ..Queue::new(settings, last)
             };
             self.has_head = true;

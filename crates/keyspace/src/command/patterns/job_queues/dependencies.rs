@@ -56,9 +56,13 @@ fn find(queue: Option<&Queue>, id: &[u8], level: &Behaviour) -> Result<Option<u6
     if let Some(job) = queue.and_then(|queue| queue.current(id, level).last()) {
         return Ok(Some(job.number));
     }
-    // Any other ID is a deduplication key, which need not have had a job.
-    let Some(number) = Queue::number_in_uid(id).filter(|_| level.checks_dependencies) else {
+    if !level.checks_dependencies {
         return Ok(None);
+    }
+
+    // An ID that is neither a UID nor generated is a deduplication key, which need not have had a job.
+    let Some(number) = Queue::number_in_uid(id) else {
+        return Ok(queue.and_then(|queue| queue.lost_with_generated_id(id)));
     };
     let queue = queue.filter(|queue| queue.has_assigned(number)).ok_or(FOREIGN_UID)?;
     Ok(queue.may_have_lost(number).then_some(number))
