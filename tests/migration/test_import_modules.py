@@ -3,6 +3,8 @@
 import contextlib
 import json
 import re
+import select
+import socket
 import socketserver
 import string
 import struct
@@ -187,17 +189,18 @@ def test_an_aof_warns_of_exactly_the_keys_whose_commands_servers_execute_differe
     start = '{"n":1,"x":0.5,"s":"a","t":true,"l":[[1,2],[3]]}'
     common = ["NUMINCRBY k $.l[*][-1] 2", "SET k ['é'] 0.25", "ARRTRIM k l 0 0", 'STRAPPEND k .s "1e400"', "CLEAR k $.l", "DEL k $.n", "TOGGLE k $.*"]
     everywhere = ["DEL k $.l[?(@[0]>1)]", "DEL k $.l[0:1]", "DEL k $..n", "NUMINCRBY k $.l[*][-2] 1", "MERGE k $.n null", "MSET k $.a 1 k $.b 2"]
-    everywhere += ["SET k $.x 0.30000000000000004", r'SET k $["\\u00e9"] 1']
+    everywhere += ["SET k $.x 0.30000000000000004", r'SET k $["\\u00e9"] 1', "DEL k $.l[*]"]
     at_valkey = ["CLEAR k $.*", "ARRTRIM k $.l -1 5", "NUMINCRBY k $.x 0.5", f"NUMINCRBY k $.n {2**53}", "SET k $.l[*][0] 1", f"SET k $.n {2**64}"]
-    at_valkey += ['SET k $.n {"a":1,"a":2}']
+    at_valkey += ['SET k $.n {"a":1,"a":2}', "SET k $['a/b'] 1"]
     lines = []
     for group, writes in {"common": common, "everywhere": everywhere, "valkey": at_valkey}.items():
         for at, write in enumerate(writes):
             lines += [f"JSON.SET {group}{at} $ {start}", "JSON." + write.replace(" k ", f" {group}{at} ")]
     lines += ["BF.ADD bloom a", "CF.ADD old a", "RENAME old renamed", "CF.ADD gone a", "DEL gone", "CF.RESERVE sized 100", "CF.ADD sized a"]
     lines += ["CF.RESERVE skips 100", "CF.INSERTNX skips ITEMS a a", "BF.RESERVE stated 0.01 9 EXPANSION 2", "BF.MADD stated a a"]
+    lines += ["BF.RESERVE coarse 0.5 9 EXPANSION 2", "BF.INSERT inserted CAPACITY 9 ERROR 0.3 EXPANSION 2 ITEMS a"]
 
-    expected = {"bloom", "renamed", "skips", *(f"everywhere{at}" for at in range(len(everywhere)))}
+    expected = {"bloom", "renamed", "skips", "coarse", "inserted", *(f"everywhere{at}" for at in range(len(everywhere)))}
     for writer, more in [(b"redis-ver", 0), (b"valkey-ver", len(at_valkey))]:
         file = tmp_path / "a.aof"
         file.write_bytes(RDB_HEAD + b"\xfa" + length(len(writer)) + writer + b"\x019" + RDB_END + stream(*lines))
@@ -243,6 +246,40 @@ def test_a_comparison_sees_what_the_decoder_drops_and_a_failed_command_is_copied
         assert send(node, ["JSON.GET power", "JSON.GET created"]) == [b"8", b"[0.5]"]
         output = quorate("compare", addr(node), source.url, ends_with=1)
     assert '"digits": the values differ. In B it has a number' in output and '"names": the values differ. In B it repeats' in output
+
+
+class ReplyLoss(socketserver.ThreadingTCPServer):
+    """Passes connections on to a node. Once, it closes the connection in place of a reply that has a given text."""
+
+    daemon_threads = True
+
+    def __init__(self, node, text):
+        super().__init__(("127.0.0.1", 0), socketserver.BaseRequestHandler)
+        self.node, self.text = node, text
+        threading.Thread(target=self.serve_forever, args=[0.05], daemon=True).start()
+
+    def __exit__(self, *_):
+        self.shutdown()
+        self.server_close()
+
+    def finish_request(self, request, address):
+        with contextlib.suppress(OSError), socket.create_connection(self.node.address) as backend:
+            while data := (ready := select.select([request, backend], [], [])[0][0]).recv(1 << 16):
+                if ready is backend and self.text and self.text in data:
+                    self.text = None
+                    return
+                (request if ready is backend else backend).sendall(data)
+
+
+@pytest.mark.extended
+def test_a_failed_command_is_copied_although_its_reply_is_lost(node, other, tmp_path):
+    node.call("FLUSHALL")
+    lines = [f"SET k{n} v" for n in range(300)]
+    send(other, [*lines, "SET k7 new"])
+    commands = stream(*lines, "SET k7 new NEWOPTION")
+    with Primary(other, rdb(tmp_path / "a.rdb"), commands) as source, ReplyLoss(node, b"-ERR syntax") as relay:
+        output = quorate("import", source.url, "--into", f"127.0.0.1:{relay.server_address[1]}", "--cut-over", "--samples", "1")
+    assert "comparing all keys despite --samples" in output and node.call("GET", "k7") == b"new"
 
 
 def test_equal_bloom_filters_of_two_servers_compare_equal(node, other):

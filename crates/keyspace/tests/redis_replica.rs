@@ -196,6 +196,7 @@ fn a_json_write_is_sent_with_resolved_paths_and_stored_values() {
             r#"JSON.MERGE j $.o {"n":null,"p":{"q":null}}"#,
             r#"JSON.DEL j $["o"]["n"]; JSON.SET j $["o"]["p"] {}"#,
         ),
+        (r#"JSON.SET j $.o["\u0020a"] 1"#, r#"JSON.SET j $["o"] {"p":{}," a":1}"#),
         (r#"JSON.MERGE j $.o.p {"\"":1,"\n":2}"#, r#"JSON.SET j $["o"]["p"] {"\"":1,"\n":2}"#),
     ]);
 }

@@ -10,10 +10,12 @@ pub(crate) enum SourceKind {
     Unknown,
 }
 
-/// The advice to set `announce-mode`, unless the cluster is known to have that setting.
+/// The advice to set `announce-mode`, unless the cluster has that setting, or is of a release without the parameter.
 pub(crate) fn advice(source: SourceKind, target: &mut Connection) -> anyhow::Result<Option<String>> {
     let reply = target.call_raw(0, &[b"CONFIG", b"GET", b"announce-mode"])?;
-    if field(&reply, "announce-mode").and_then(|mode| mode.as_str()) == Some("standalone") {
+    let mode = field(&reply, "announce-mode").and_then(|mode| mode.as_str());
+    // The user of the import may not be allowed to read it.
+    if mode != Some("auto") && reply.as_error().is_none() {
         return Ok(None);
     }
 

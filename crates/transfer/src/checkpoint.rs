@@ -51,6 +51,10 @@ pub(crate) struct State {
     pub(crate) has_module_commands: bool,
     /// Another command has failed in the cluster. Later commands may have passed the difference on, so the cut-over must check all keys.
     pub(crate) has_failed_commands: bool,
+    /// This state was committed together with replicated commands. If it is the last one of a run, that run may not have seen their replies.
+    pub(crate) awaits_replies: bool,
+    /// A command may have failed unnoticed, so the cut-over must compare all keys.
+    pub(crate) has_lost_replies: bool,
 }
 
 /// The checkpoint of this run, and the connection that commits it.
@@ -113,12 +117,28 @@ impl Checkpoint {
         let delete = conn.delete_command()?;
         conn.call(0, &[b"HSET", KEY, b"run", run.as_bytes()])?;
         let written = conn.call(0, &[b"HGET", KEY, b"state"])?.as_bytes().map(<[u8]>::to_vec);
-        let state = written.as_deref().map(parse).transpose()?.unwrap_or_default();
+        let mut state: State = written.as_deref().map(parse).transpose()?.unwrap_or_default();
+        state.has_lost_replies |= std::mem::take(&mut state.awaits_replies);
         Ok(Self { conn, run, state, written, delete })
     }
 
     pub(crate) fn save(&mut self) -> anyhow::Result<()> {
         self.commit(&Commands::default()).map(drop)
+    }
+
+    /// Like [`Self::commit`] for replicated commands, which may fail. It records whether their replies were lost.
+    pub(crate) fn commit_replicated(&mut self, commands: &Commands) -> anyhow::Result<Vec<Value>> {
+        // The first command only selects a database.
+        self.state.awaits_replies = commands.count > 1;
+        let replies = self.commit(commands);
+        let has_replies = replies.as_ref().is_ok_and(|replies| !replies.is_empty());
+        self.state.has_lost_replies |= self.state.awaits_replies && !has_replies;
+        replies
+    }
+
+    /// Records that this run has examined all replies, so that the next run need not suspect them.
+    pub(crate) fn confirm_replies(&mut self) -> anyhow::Result<()> {
+        if std::mem::take(&mut self.state.awaits_replies) { self.save() } else { Ok(()) }
     }
 
     /// Executes `commands` exactly once, starting in database 0, and writes the state in the same transaction. Returns their replies, or an

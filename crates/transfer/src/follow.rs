@@ -255,7 +255,7 @@ impl Follower<'_> {
         checkpoint.state.is_untouched = false;
         checkpoint.state.has_late_ttls = translator.has_late_ttls.load(SeqCst);
         checkpoint.state.has_module_commands = translator.has_module_commands.load(SeqCst);
-        let replies = checkpoint.commit(commands)?;
+        let replies = checkpoint.commit_replicated(commands)?;
         let mut has_failed_commands = false;
         let outcome = commands.for_each_error(&replies, |args, error| {
             has_failed_commands |= translator.failed_with_source(args, error)? == Some(Scope::AllKeys);

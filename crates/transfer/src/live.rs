@@ -191,6 +191,8 @@ impl Monitor<'_> {
             let (lag, now @ (writes, _)) = (self.lag()?, self.activity());
             if std::mem::replace(&mut activity, now) != now {
                 quiet_since = Instant::now();
+            } else {
+                locked(&self.shared.checkpoint).confirm_replies()?;
             }
             if let Some(lag) = lag
                 && reported.is_none_or(|reported| {
@@ -283,8 +285,17 @@ impl Monitor<'_> {
         let sides = [Side::connect(source)?, Side::single(self.target.duplicate())];
         let unsupported = command.skip_unsupported;
         let skips = Skips { unsupported, modules: unsupported && !translator.has_module_types };
-        let differences = compare_keys::run(sides, command.samples, 0, skips)?;
+        let is_suspect = scope != Some(Scope::AllKeys) && locked(checkpoint).state.has_lost_replies;
+        if is_suspect && command.samples.is_some() {
+            print_line("the replies to some commands were lost: comparing all keys despite --samples");
+        }
+        let differences = compare_keys::run(sides, command.samples.filter(|_| !is_suspect), 0, skips)?;
         if !self.is_quiet(activity)? {
+            return Ok(false);
+        }
+        if is_suspect && differences.count > differences.losses {
+            print_line("a command whose reply was lost may have failed: copying the keys that differ");
+            locked(checkpoint).state.has_failed_commands = true;
             return Ok(false);
         }
         ensure!(

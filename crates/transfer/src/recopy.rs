@@ -21,10 +21,10 @@ const SCAN_COUNT: u64 = 900;
 /// The copies are committed when they reach this size.
 const BATCH_BYTES: usize = 8 << 20;
 
-/// The source has received a write, so a copy could contain a command that is still in the stream.
+/// The source has received a write, so a copy could contain a command that is still in the stream. Or the replies to copies were lost.
 #[derive(Debug, thiserror::Error)]
-#[error("the source still receives writes")]
-struct SourceChanged;
+#[error("the check must be repeated")]
+struct MustRepeat;
 
 /// The keys that may be copied again.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -77,10 +77,10 @@ impl<'a, F: FnMut() -> anyhow::Result<bool>> Recopy<'a, F> {
         Self { shared, scope, target, writes, is_quiet, batch: Commands::default(), example: None }
     }
 
-    /// Checks every key of the scope, also with `--samples`. Returns false if a write to the source has interrupted it.
+    /// Checks every key of the scope, also with `--samples`. Returns false if it must be repeated.
     pub(crate) fn run(mut self) -> anyhow::Result<bool> {
         match self.scan() {
-            Err(error) if error.is::<SourceChanged>() => Ok(false),
+            Err(error) if error.is::<MustRepeat>() => Ok(false),
             outcome => outcome.map(|()| true),
         }
     }
@@ -192,9 +192,13 @@ impl<'a, F: FnMut() -> anyhow::Result<bool>> Recopy<'a, F> {
         // A follower counts a write before it takes this lock, so a later write is applied after the copies.
         let mut checkpoint = locked(&self.shared.checkpoint);
         if !is_quiet || self.shared.writes.load(SeqCst) != self.writes {
-            return Err(SourceChanged.into());
+            return Err(MustRepeat.into());
         }
-        batch.for_each_error(&checkpoint.commit(&batch)?, |args, error| {
+        let replies = checkpoint.commit(&batch)?;
+        if replies.is_empty() {
+            return Err(MustRepeat.into());
+        }
+        batch.for_each_error(&replies, |args, error| {
             bail!("key {} is refused: {error}", quote_key(args[1]))
         })?;
         print_line(format!(

@@ -123,6 +123,9 @@ impl<'a> Write<'a> {
         }
 
         let doubt = match self.kind {
+            _ if path.has_pointer_syntax && self.may_be_of_valkey() => Some(OTHER_PATH),
+            // RedisJSON 2.8 leaves some of the matches.
+            JsonWrite::Delete if path.has_wildcard => Some(OTHER_PATH),
             // Valkey JSON also adds the last name to each match of the wildcard that lacks it.
             JsonWrite::Set | JsonWrite::SetMany | JsonWrite::Merge
                 if path.has_inner_wildcard && self.may_be_of_valkey() =>

@@ -10,6 +10,12 @@ const DEFAULT_SIZE: &str =
     "the AOF creates this filter with the default capacity or error rate, which the source may have changed";
 const ITEM_REFUSED: &str = "this filter has default settings, which the source may have changed, and it has not added or not found an item";
 
+const HIGH_ERROR_RATE: &str =
+    "the AOF creates this filter with an error rate above 0.25, which only some releases of RedisBloom lower";
+
+/// Quorate lowers a higher error rate to this one.
+const ERROR_RATE_MAX: f64 = 0.25;
+
 /// The kind of a filter.
 #[derive(Clone, Copy)]
 pub(super) enum Family {
@@ -20,6 +26,7 @@ pub(super) enum Family {
 impl Family {
     /// Checks a BF.RESERVE or a CF.RESERVE.
     pub(super) fn check_reservation(self, args: &[&[u8]], to: &mut impl Destination) {
+        self.check_error_rate(args[1], args.get(2).copied(), to);
         if let Some(keys) = to.uncertain().filter(|_| !self.states_growth(&args[2..])) {
             keys.with_defaults.insert(args[1].to_vec());
         }
@@ -37,6 +44,9 @@ impl Family {
         }
 
         let options = rest.split(|word| is(word, "items")).next().unwrap_or_default();
+        let error_rate = options.iter().skip_while(|word| !is(word, "error")).nth(1);
+        self.check_error_rate(key, error_rate.copied(), to);
+
         let states_size = match self {
             Self::Bloom => has(options, "capacity") && has(options, "error"),
             Self::Cuckoo => has(options, "capacity"),
@@ -47,6 +57,14 @@ impl Family {
             _ => {}
         }
         Ok(())
+    }
+
+    fn check_error_rate(self, key: &[u8], rate: Option<&[u8]>, to: &mut impl Destination) {
+        let rate = rate.and_then(|text| std::str::from_utf8(text).ok()?.parse::<f64>().ok());
+        let is_high = matches!(self, Self::Bloom) && rate.is_some_and(|rate| rate > ERROR_RATE_MAX);
+        if let Some(keys) = to.uncertain().filter(|_| is_high) {
+            keys.add(key, HIGH_ERROR_RATE);
+        }
     }
 
     /// Whether the options have all settings beside the capacity and the error rate.

@@ -3,6 +3,7 @@
 //! They consist of names without escapes, indexes and wildcards. The servers disagree on filters, slices, unions and `..`, so this is a
 //! grammar of its own, which stays the same when that of Quorate grows.
 
+use quorate_data::types::json::{is_literal_name, is_portable_name};
 use quorate_resp::parse_integer;
 
 /// A path on which the servers agree.
@@ -12,12 +13,15 @@ pub(super) struct CommonPath {
     pub(super) text: Vec<u8>,
     /// For each negative index, the path of its arrays and the length that they need. RedisJSON takes the first element of a shorter one.
     pub(super) needed_lengths: Vec<(Vec<u8>, u64)>,
+    pub(super) has_wildcard: bool,
     /// A segment follows a wildcard.
     pub(super) has_inner_wildcard: bool,
+    /// A name has a character that only RedisJSON takes as it is.
+    pub(super) has_pointer_syntax: bool,
 }
 
-enum Segment {
-    Name,
+enum Segment<'a> {
+    Name(&'a [u8]),
     Index(i64),
     Wildcard,
 }
@@ -33,18 +37,19 @@ impl CommonPath {
         };
 
         let mut common = Self::default();
-        let mut has_wildcard = false;
         let mut at = 1;
         while at < text.len() {
             let (segment, len) = segment(&text[at..])?;
-            common.has_inner_wildcard = has_wildcard;
+            common.has_inner_wildcard = common.has_wildcard;
             match segment {
                 Segment::Wildcard if is_legacy => return None,
-                Segment::Wildcard => has_wildcard = true,
+                Segment::Wildcard => common.has_wildcard = true,
                 Segment::Index(index @ ..0) => {
                     common.needed_lengths.push((text[..at].to_vec(), index.unsigned_abs()))
                 }
-                Segment::Index(_) | Segment::Name => {}
+                Segment::Index(_) => {}
+                Segment::Name(name) if !is_literal_name(name) => return None,
+                Segment::Name(name) => common.has_pointer_syntax |= !is_portable_name(name),
             }
             at += len;
         }
@@ -57,7 +62,7 @@ impl CommonPath {
 }
 
 /// The segment at the start of a text, and its length.
-fn segment(text: &[u8]) -> Option<(Segment, usize)> {
+fn segment(text: &[u8]) -> Option<(Segment<'_>, usize)> {
     match text {
         [b'.', b'*', ..] => Some((Segment::Wildcard, 2)),
         [b'[', b'*', b']', ..] => Some((Segment::Wildcard, 3)),
@@ -65,11 +70,11 @@ fn segment(text: &[u8]) -> Option<(Segment, usize)> {
             let is_part =
                 |byte: &&u8| byte.is_ascii_alphanumeric() || !byte.is_ascii() || b"_-:@#".contains(byte);
             let len = rest.iter().take_while(is_part).count();
-            (len > 0).then_some((Segment::Name, 1 + len))
+            (len > 0).then_some((Segment::Name(&rest[..len]), 1 + len))
         }
         [b'[', quote @ (b'"' | b'\''), rest @ ..] => {
             let len = rest.iter().position(|byte| byte == quote || *byte == b'\\')?;
-            rest[len..].starts_with(&[*quote, b']']).then_some((Segment::Name, len + 4))
+            rest[len..].starts_with(&[*quote, b']']).then_some((Segment::Name(&rest[..len]), len + 4))
         }
         [b'[', rest @ ..] => {
             let len = rest.iter().position(|byte| *byte == b']')?;
@@ -97,6 +102,7 @@ mod tests {
             "$[?(@.a)]",
             r#"$["\u00e9"]"#,
             "$['a','b']",
+            "$[' a']",
             ".*",
             "$[",
             "$['a",

@@ -37,7 +37,7 @@ pub use edit::{Condition, Editor, NO_SUCH_KEY, Selection, Write, Written};
 pub use node::{Equality, Kind, Node};
 pub use number::Number;
 pub use path::{Dialect, Path, Steps, is_simple_path, path_text};
-pub use portable::PortableWrite;
+pub use portable::{PortableWrite, is_literal_name, is_portable_name};
 pub use text::{Format, TextWriter};
 
 use crate::error::CommandError;

@@ -89,9 +89,15 @@ impl Action {
     }
 }
 
-/// Whether a name needs no escape in quotes, nor in the JSON Pointer (RFC 6901) into which Valkey JSON turns a path.
-fn is_portable_name(name: &[u8]) -> bool {
-    !name.is_empty() && name.iter().all(|byte| !byte.is_ascii_control() && !b"\"\\/~".contains(byte))
+/// Whether RedisJSON takes a name in quotes as it is. It skips leading spaces, and its releases differ in their escapes.
+pub fn is_literal_name(name: &[u8]) -> bool {
+    let is_literal = |byte: &u8| !byte.is_ascii_control() && !b"\"\\".contains(byte);
+    name.first().is_some_and(|first| *first != b' ') && name.iter().all(is_literal)
+}
+
+/// Whether Valkey JSON does so too. It turns a path into a JSON Pointer (RFC 6901), where `/` and `~` need escapes.
+pub fn is_portable_name(name: &[u8]) -> bool {
+    is_literal_name(name) && !name.iter().any(|byte| b"/~".contains(byte))
 }
 
 /// The place of a write, noted before the write.
