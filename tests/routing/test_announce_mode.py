@@ -67,6 +67,13 @@ def test_a_redis_replica_is_the_only_replica_that_is_listed(make_cluster, beside
     eventually(lambda: "state=online" in node.info("replication")["slave0"], "the replica is online")
     assert node.info("replication")["connected_slaves"] == "1"
     assert [int(port) for _, port, _ in node.call("ROLE")[2]] == [replica.address[1]]
+
+    def is_confirmed():
+        fields = node.info("replication")
+        return int(fields["master_repl_offset"]) > 100_000 and f",offset={fields['master_repl_offset']}," in fields["slave0"]
+
+    node.call("SET", "k", "v" * 100_000)
+    eventually(is_confirmed, "the offset of the replica reaches that of its master")
     stats = node.info("stats")
     assert stats["sync_full"] == "1" and int(stats["total_net_repl_output_bytes"]) > 0
     with pytest.raises(ErrorReply, match="cluster support disabled"):

@@ -7,9 +7,10 @@ use quorate_keyspace::Reply;
 
 use super::info::lines;
 use super::{CommandResult, Cx};
+use crate::psync::ReplicaStatus;
 
 /// A replica, as its master lists it.
-pub(crate) struct ListedReplica {
+struct ListedReplica {
     host: String,
     port: String,
     /// `online`, or why it is not.
@@ -23,8 +24,8 @@ pub(crate) struct ListedReplica {
 
 impl ListedReplica {
     /// A Redis replica that is connected to this node.
-    pub(crate) fn of_redis(addr: &str, port: u16, is_online: bool, offset: u64, lag: Duration) -> Self {
-        let (host, port) = (host_port(addr).0, port.to_string());
+    fn of_redis(ReplicaStatus { addr, port, is_online, offset, lag }: ReplicaStatus) -> Self {
+        let (host, port) = (host_port(&addr).0, port.to_string());
         let state = if is_online { "online" } else { "send_bulk" };
         Self { host, port, state, offset, lag: Some(lag), is_connected: true, is_down: false }
     }
@@ -38,7 +39,7 @@ fn host_port(addr: &str) -> (String, String) {
 /// The other nodes. In standalone mode they claim to be masters too, so only Redis replicas are listed.
 fn replicas(cx: &Cx<'_>) -> Vec<ListedReplica> {
     if cx.node.looks_standalone(cx.connection) {
-        return cx.node.redis_replicas.listed();
+        return Vec::from_iter(cx.node.redis_replicas.listed().into_iter().map(ListedReplica::of_redis));
     }
     let (me, group, liveness) = (cx.node.cluster.node_id(), cx.replication_view(), cx.liveness());
     let others =
@@ -55,6 +56,11 @@ fn replicas(cx: &Cx<'_>) -> Vec<ListedReplica> {
             is_down: seen.is_down,
         }
     }))
+}
+
+/// The offset of this node, in the unit of the [`replicas`]: bytes for Redis replicas, and otherwise the last index of the log.
+fn master_offset(cx: &Cx<'_>, last_index: u64) -> u64 {
+    cx.node.redis_replicas.offset().filter(|_| cx.node.looks_standalone(cx.connection)).unwrap_or(last_index)
 }
 
 fn master_fields(cx: &Cx<'_>, out: &mut String) {
@@ -99,7 +105,7 @@ pub(super) fn section(cx: &Cx<'_>, out: &mut String) {
         "master_failover_state": "no-failover",
         "master_replid": cx.node.run_id,
         "master_replid2": "0000000000000000000000000000000000000000",
-        "master_repl_offset": view.last,
+        "master_repl_offset": master_offset(cx, view.last),
         "second_repl_offset": -1,
         "repl_backlog_active": 1,
         "repl_backlog_size": cx.node.config.log_keep_size(),
@@ -152,7 +158,7 @@ pub(super) fn role(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
         replicas.retain(|replica| !replica.is_down);
         reply.array(3);
         reply.bulk(b"master");
-        reply.int(view.last as i64);
+        reply.int(master_offset(cx, view.last) as i64);
         reply.array(replicas.len());
         for replica in replicas {
             reply.array(3);

@@ -79,7 +79,6 @@ use multi::Report;
 pub(crate) use acl::without_passwords;
 pub(crate) use auth::{log_in_by_certificate, reset, revalidate_logins};
 pub(crate) use config::set_within_transaction;
-pub(crate) use info_replication::ListedReplica;
 pub(crate) use save::write_snapshot;
 pub(crate) use sentinel::announcer;
 

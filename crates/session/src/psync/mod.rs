@@ -14,7 +14,6 @@ use quorate_env::{Charge, Instant, clock};
 use quorate_keyspace::command::Command;
 use quorate_keyspace::psync::{MemberTtls, Merge};
 
-use crate::commands::ListedReplica;
 use crate::connection::Connection;
 use crate::node::Node;
 use crate::stats::totals::ReplicationTotals;
@@ -114,6 +113,16 @@ impl RedisReplica {
     }
 }
 
+/// What INFO and ROLE show of a Redis replica.
+pub(crate) struct ReplicaStatus {
+    /// The address of its connection. `port` is the one that it listens on.
+    pub(crate) addr: String,
+    pub(crate) port: u16,
+    pub(crate) is_online: bool,
+    pub(crate) offset: u64,
+    pub(crate) lag: Duration,
+}
+
 /// The Redis replicas of a node.
 #[derive(Default)]
 pub(crate) struct RedisReplicas {
@@ -152,18 +161,23 @@ impl RedisReplicas {
         self.all.borrow().iter().map(buffered).sum()
     }
 
-    /// The replicas, as a standalone Redis lists them.
-    pub(crate) fn listed(&self) -> Vec<ListedReplica> {
+    /// The length of the longest replication stream. Each replica has its own, which starts at 0.
+    pub(crate) fn offset(&self) -> Option<u64> {
+        self.all.borrow().iter().map(|replica| replica.offset.get()).max()
+    }
+
+    /// The replicas, as a standalone Redis lists them. The offset of each is [`Self::offset`], less the bytes that it has not confirmed.
+    pub(crate) fn listed(&self) -> Vec<ReplicaStatus> {
+        let end = self.offset().unwrap_or(0);
         let listed = |replica: &Rc<RedisReplica>| {
-            let (connection, is_online) = (&replica.connection, replica.waiting.borrow().is_none());
-            let (offset, lag) = (replica.confirmed.get(), replica.heard.get().elapsed());
-            ListedReplica::of_redis(
-                &connection.peer.addr,
-                connection.replconf.get().port,
-                is_online,
-                offset,
-                lag,
-            )
+            let behind = replica.offset.get().saturating_sub(replica.confirmed.get());
+            ReplicaStatus {
+                addr: replica.connection.peer.addr.clone(),
+                port: replica.connection.replconf.get().port,
+                is_online: replica.waiting.borrow().is_none(),
+                offset: end - behind,
+                lag: replica.heard.get().elapsed(),
+            }
         };
         self.all.borrow().iter().map(listed).collect()
     }
