@@ -42,6 +42,7 @@ WORKING = {
 CONCURRENT = {
     "await asyncio.gather(t.incr(k), t.incr(k), plain.register_script(INCREMENT)([k], client=t))": 3,
     "await asyncio.create_task(plain.register_script(INCREMENT)([k], client=t))": 1,
+    "async def add():\n  t.incr(k)\nt.incr(k)\ntry:\n  async with t:\n    await asyncio.create_task(add())\n    1 / 0\nexcept Exception:\n  pass": 1,
 }
 WATCHING = {
     "async with t:\n  await t.watch(k)\n  n = int(await t.get(k) or 0)\n  t.multi()\n  t.set(k, n + 3)": 3,
@@ -99,6 +100,10 @@ AWAITED_READS = {
     "if await t.get(k) is None:\n  t.incr(k)": "no reply",
     "t.incr(k)\nif await t.getbit(k, 0) is None:\n  pass": "no reply",
 }
+INTERLEAVED = {
+    "async def add(n):\n  async with t:\n    t.incr(k)\n    await asyncio.sleep(0)\n    1 / n\n"
+    "await asyncio.gather(add(0), add(1), return_exceptions=True)": "another task",
+}
 UNAWAITED = {"t.watch(k)\nt.multi()\nt.incr(k)": "WATCH was not awaited", "await t.watch(k)\nt.incr(k)": "INCRBY was not awaited"}
 
 
@@ -113,7 +118,7 @@ def compile_form(form, is_async, db):
 
 
 def refused_forms(run):
-    return REFUSED | MISUSED_REPLIES | (UNAWAITED | AWAITED_READS if run.is_async else {})
+    return REFUSED | MISUSED_REPLIES | (UNAWAITED | AWAITED_READS | INTERLEAVED if run.is_async else {})
 
 
 async def check_jobs(run, package, db, working, **options):

@@ -9,11 +9,13 @@ A queued command returns a `Placeholder`. The application can chain commands on 
 
 from __future__ import annotations
 
+import contextvars
+import dataclasses
 import functools
 import inspect
 import os
 from collections.abc import Callable, Generator, Sequence
-from typing import Any, NamedTuple, NoReturn, Self
+from typing import Any, NoReturn, Self
 
 import redis
 
@@ -40,11 +42,18 @@ def _no_reply(command: str) -> Misuse:
     return Misuse(f"{command.upper()} has no reply until its transaction commits: read with the client, or between watch() and multi()")
 
 
-class _Block(NamedTuple):
-    """The state of a transaction at the start of a `with` block."""
+@dataclasses.dataclass(eq=False)
+class _Block:
+    """An open `with` block, and the state of its transaction at its start."""
 
     length: int
     is_reading: bool
+    # A task or thread outside the block has added a command meanwhile.
+    is_interleaved: bool = False
+
+
+# The blocks that the running code is within. A task inherits those of its creator.
+_entered: contextvars.ContextVar[tuple[_Block, ...]] = contextvars.ContextVar("entered", default=())
 
 
 class Recording:
@@ -123,6 +132,8 @@ class Recording:
             self._unawaited.append(name)
             return self.client.runtime.drive(self._send_now(name, args, options))
 
+        for block in self._blocks:
+            block.is_interleaved |= block not in _entered.get()
         self.pipeline.execute_command(*args, **options)
         return self.placeholder(name, _has_true_reply(name, args))
 
@@ -166,21 +177,30 @@ class Recording:
 
     def _restart_blocks(self) -> None:
         """The pipeline is being emptied, so all later commands belong to the open blocks."""
-        self._blocks = [_Block(0, False)] * len(self._blocks)
+        for block in self._blocks:
+            block.length, block.is_reading, block.is_interleaved = 0, False, False
 
     def enter_block(self) -> None:
         self.check_open()
-        self._blocks.append(_Block(len(self.pipeline), self._is_reading))
+        block = _Block(len(self.pipeline), self._is_reading)
+        self._blocks.append(block)
+        _entered.set((*_entered.get(), block))
 
     def exit_block(self, error: BaseException | None) -> None:
         """An exception discards the commands of a block. WATCH stays, because later writes may depend on what the handler has read."""
-        start = self._blocks.pop()
+        start = next((block for block in reversed(self._blocks) if block in _entered.get()), self._blocks[-1])
+        self._blocks.remove(start)
+        _entered.set(tuple(block for block in _entered.get() if block is not start))
         if error is None or self._is_closed:
             return
         # A handler that catches this error must not complete without the commands of the block.
         if isinstance(error, Misuse):
             self._misuse = error
+        elif start.is_interleaved:
+            self._misuse = Misuse("a `with` block has failed while another task or thread added commands to its transaction")
         del self.pipeline.command_stack[start.length :]
+        for block in self._blocks:
+            block.length = min(block.length, start.length)
 
         # As after a block of redis-py, the next call can be a write, watch() or multi().
         is_still_reading = start.is_reading and self._is_reading
