@@ -249,12 +249,7 @@ def test_a_bulk_load_is_refused_before_its_index_exceeds_the_margin(make_cluster
     assert found(node) == stored(node)
 
 
-@pytest.mark.extended_except("volatile-lru-1-", "overwrite-4-")
-@pytest.mark.parametrize(
-    ("case", "shards", "bug"),
-    [("volatile-lru", 1, ""), ("overwrite", 1, "WritesOutrunIndex"), *((case, shards, "") for case in ("allkeys-lru", "overwrite") for shards in (1, 4))],
-)
-def test_writes_wait_for_an_index_that_would_exceed_maxmemory(make_cluster, case, shards, bug):
+def node_after_fast_writes(make_cluster, case, shards, bug=""):
     policy = "noeviction" if case == "overwrite" else case
     # Without fsync, a slow disk cannot give the index time to catch up.
     settings = ["appendfsync=everysec", "maxmemory=20mb", "write-timeout=240000", f"maxmemory-policy={policy}"]
@@ -276,10 +271,23 @@ def test_writes_wait_for_an_index_that_would_exceed_maxmemory(make_cluster, case
         for first in range(20, 500, 30):
             connection.pipeline(writes[first : first + 30])
     eventually(lambda: found(node) == stored(node), "the index has caught up")
-    assert (10 << 20 < used(node) < 36 << 20) == (not bug), used(node)
+    return node
+
+
+@pytest.mark.extended_except("volatile-lru-1", "overwrite-4")
+@pytest.mark.parametrize(("case", "shards"), [("volatile-lru", 1), *((case, shards) for case in ("allkeys-lru", "overwrite") for shards in (1, 4))])
+def test_writes_wait_for_an_index_that_would_exceed_maxmemory(make_cluster, case, shards):
+    node = node_after_fast_writes(make_cluster, case, shards)
+    assert 10 << 20 < used(node) < 36 << 20
     # Pipelines over separate logs can be slower than the index.
     if shards == 1:
-        assert (counter(node, "write_stalls") > 0) == (not bug)
+        assert counter(node, "write_stalls") > 0
+
+
+@pytest.mark.extended
+def test_writes_that_outrun_an_index_exceed_maxmemory(make_cluster):
+    # The bug shows only in a run in which the client is faster than the index.
+    assert any(used(node_after_fast_writes(make_cluster, "overwrite", 1, "WritesOutrunIndex")) >= 36 << 20 for _ in range(8))
 
 
 def test_a_write_stall_drops_no_command_of_a_client_that_has_closed_its_side(make_cluster):
