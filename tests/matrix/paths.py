@@ -101,7 +101,7 @@ def job_takes(flags, line):
 NOT_IN_APPLY = ("ERR a search cannot run here", "ERR FT.DROPINDEX with DD")
 NOT_WITH_WRITES = "EXECABORT Transaction discarded because of: a transaction that searches"
 NOT_IN_MULTI = ("ERR Command not allowed inside a transaction", "ERR WATCH inside MULTI", "ERR a transaction belongs to one user")
-NOT_IN_SCRIPTS = ("ERR This Redis command is not allowed from script", *NOT_IN_APPLY)
+NOT_IN_SCRIPTS = ("ERR This Redis command is not allowed from script", "ERR This instance has cluster support disabled", *NOT_IN_APPLY)
 NOT_BEHIND_ONCE = ("ERR this command cannot be used here", "ERR ONCE names one command", *NOT_IN_APPLY)
 NOT_A_JOB = ("ERR CALL needs a command line", "ERR a job and its name have at most", *NOT_BEHIND_ONCE)
 

@@ -272,14 +272,15 @@ class ReplyLoss(socketserver.ThreadingTCPServer):
 
 
 @pytest.mark.extended
-def test_a_failed_command_is_copied_although_its_reply_is_lost(node, other, tmp_path):
+def test_a_failed_command_stops_the_cut_over_although_its_reply_is_lost(node, other, tmp_path):
     node.call("FLUSHALL")
     lines = [f"SET k{n} v" for n in range(300)]
     send(other, [*lines, "SET k7 new"])
     commands = stream(*lines, "SET k7 new NEWOPTION")
     with Primary(other, rdb(tmp_path / "a.rdb"), commands) as source, ReplyLoss(node, b"-ERR syntax") as relay:
-        output = quorate("import", source.url, "--into", f"127.0.0.1:{relay.server_address[1]}", "--cut-over", "--samples", "1")
-    assert "comparing all keys despite --samples" in output and node.call("GET", "k7") == b"new"
+        output = quorate("import", source.url, "--into", f"127.0.0.1:{relay.server_address[1]}", "--cut-over", "--samples", "1", ends_with=1)
+    assert "comparing all keys despite --samples" in output and '"k7": the values differ' in output
+    quorate("import", "--finish", "--into", addr(node))
 
 
 def test_equal_bloom_filters_of_two_servers_compare_equal(node, other):

@@ -103,6 +103,9 @@ AWAITED_READS = {
 INTERLEAVED = {
     "async def add(n):\n  async with t:\n    t.incr(k)\n    await asyncio.sleep(0)\n    1 / n\n"
     "await asyncio.gather(add(0), add(1), return_exceptions=True)": "another task",
+    "async def add():\n  t.incr(k)\n  await asyncio.sleep(0)\n  t.incr(k)\n"
+    "try:\n  async with t:\n    task = asyncio.create_task(add())\n    await asyncio.sleep(0)\n    1 / 0\n"
+    "except ZeroDivisionError:\n  await asyncio.wait([task])": "after its `with` block failed",
 }
 UNAWAITED = {"t.watch(k)\nt.multi()\nt.incr(k)": "WATCH was not awaited", "await t.watch(k)\nt.incr(k)": "INCRBY was not awaited"}
 

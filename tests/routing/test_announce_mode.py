@@ -60,6 +60,15 @@ def test_every_node_answers_as_a_standalone_redis(make_cluster, beside, settings
     assert leader.call("CLUSTER", "SLOTS")
 
 
+def test_a_replica_without_data_lacks_the_offset_of_its_master(make_cluster):
+    node = make_cluster(["announce-mode=standalone"]).start(1).nodes[0]
+    with node.connect() as replica:
+        replica.send("PSYNC", "?", -1)
+        eventually(lambda: "slave0" in node.info("replication"), "the replica is listed")
+        fields = node.info("replication")
+    assert ",offset=0," in fields["slave0"] and int(fields["master_repl_offset"]) > 0
+
+
 def test_a_redis_replica_is_the_only_replica_that_is_listed(make_cluster, beside):
     node = make_cluster(["announce-mode=standalone"]).start(2).nodes[0]
     node.call("SET", "k", "v" * 1000)

@@ -5,6 +5,9 @@
 "use strict";
 const { READS } = require("./reads.cjs");
 
+/** @import { Command } from "ioredis" */
+/** @typedef {(command: Command, placeholder: unknown) => unknown} OnAwaitedRead Returns the value of an `await` of a read, or throws. */
+
 /** @type {WeakMap<object, string | undefined>} The transactions and the placeholders, with the command of each placeholder. */
 const guarded = new WeakMap();
 let isEncodingResult = false;
@@ -50,23 +53,25 @@ class Traps {
     #pipeline;
     #onAwaitedRead;
     #command;
+    #name;
     #isAwaited;
 
     /**
-     * @param {any} pipeline @param {(value: unknown) => void} onAwaitedRead
-     * @param {string} [command] Without it, the proxy is the transaction itself. @param {boolean} [isAwaited]
+     * @param {any} pipeline @param {OnAwaitedRead} onAwaitedRead
+     * @param {Command} [command] Without it, the proxy is the transaction itself. @param {boolean} [isAwaited]
      */
     constructor(pipeline, onAwaitedRead, command, isAwaited = false) {
         this.#pipeline = pipeline;
         this.#onAwaitedRead = onAwaitedRead;
         this.#command = command;
+        this.#name = command?.name.toLowerCase();
         this.#isAwaited = isAwaited;
     }
 
     /** @returns {any} */
     createProxy() {
         const proxy = new Proxy(new Transaction(), this);
-        guarded.set(proxy, this.#command);
+        guarded.set(proxy, this.#name);
         return proxy;
     }
 
@@ -102,7 +107,7 @@ class Traps {
     }
 
     get #isRead() {
-        return READS.has(this.#command ?? "");
+        return READS.has(this.#name ?? "");
     }
 
     /** @param {Function} method @param {unknown[]} args */
@@ -116,15 +121,14 @@ class Traps {
         const returned = method.apply(this.#pipeline, args);
         if (returned !== this.#pipeline) return returned;
 
-        const command = queue.length > lengthBefore ? queue.at(-1).name.toLowerCase() : undefined;
+        const command = queue.length > lengthBefore ? queue.at(-1) : undefined;
         return new Traps(this.#pipeline, this.#onAwaitedRead, command).createProxy();
     }
 
     /** @param {(value: unknown) => void} resolve */
     #awaitRead(resolve) {
-        const value = new Traps(this.#pipeline, this.#onAwaitedRead, this.#command, true).createProxy();
-        this.#onAwaitedRead(value);
-        resolve(value);
+        const command = /** @type {Command} */ (this.#command);
+        resolve(this.#onAwaitedRead(command, new Traps(this.#pipeline, this.#onAwaitedRead, command, true).createProxy()));
     }
 
     #refuseIfPlaceholder() {
@@ -133,13 +137,13 @@ class Traps {
 
     /** @returns {never} */
     #refuse() {
-        throw noReply(this.#command);
+        throw noReply(this.#name);
     }
 }
 
 /**
  * Returns the transaction for the application.
- * @param {unknown} pipeline @param {(value: unknown) => void} onAwaitedRead Gets the value of an `await` of a read, and can refuse it.
+ * @param {unknown} pipeline @param {OnAwaitedRead} onAwaitedRead
  * @returns {import("ioredis").ChainableCommander}
  */
 function guard(pipeline, onAwaitedRead) {

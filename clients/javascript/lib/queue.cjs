@@ -33,6 +33,11 @@ const DURATIONS = new Set(["delay", "within", "every", "backoff", "retain"]);
 /** The server accepts any text for these options. */
 const NAMES = new Set(["id", "group", "task"]);
 
+/** `add` returns null for a duplicate, and that names no job. @param {string | null} id */
+function idWord(id) {
+    return id === null ? "" : checkText("a job ID", id);
+}
+
 /** The options of QADD and of QSET that have one value. */
 const JOB_OPTIONS = new Map(Object.entries({
     id: "ID", group: "GROUP", priority: "PRIORITY", within: "WITHIN", every: "EVERY", cron: "CRON", timezone: "TZ", delay: "DELAY",
@@ -170,7 +175,7 @@ class Queue {
 
     /** @param {string} id @returns {Promise<JobInfo<Data, Result> | null>} */
     async job(id) {
-        const reply = await callBuffer(this.#db, "QINFO", [this.name, "ID", checkText("a job ID", id)]);
+        const reply = await callBuffer(this.#db, "QINFO", [this.name, "ID", idWord(id)]);
         return reply === null ? null : new JobInfo(reply, this.#serializer);
     }
 
@@ -181,7 +186,7 @@ class Queue {
      */
     async result(id, { timeout = Infinity, ...unknown } = {}) {
         warnUnknown("Queue.result", unknown);
-        checkText("a job ID", id);
+        idWord(id);
         const [deadline, backoff] = [performance.now() + timeout, new Backoff(5, 500)];
         for (let name = id, isFirst = true; ; isFirst = false) {
             const job = await this.#jobIfAvailable(name, deadline);
@@ -233,12 +238,12 @@ class Queue {
      */
     async cancel(id, { running = false, ...unknown } = {}) {
         warnUnknown("Queue.cancel", unknown);
-        return Number(await this.#db.call("QJOB", running ? "ABORT" : "CANCEL", this.name, checkText("a job ID", id)));
+        return Number(await this.#db.call("QJOB", running ? "ABORT" : "CANCEL", this.name, idWord(id)));
     }
 
     /** Requeues a dead-letter job. Returns the number of jobs that changed. `*` stands for up to 10,000 jobs. @param {string} id */
     async retry(id) {
-        return Number(await this.#db.call("QJOB", "RETRY", this.name, checkText("a job ID", id)));
+        return Number(await this.#db.call("QJOB", "RETRY", this.name, idWord(id)));
     }
 
     /** Pauses the queue. It returns after 250 ms, when the workers have stopped starting the jobs that they have claimed. */

@@ -11,6 +11,16 @@ const { READS } = require("./reads.cjs");
 /** These would end the transaction before its acknowledgement, or take over its connection. */
 const CONTROL_COMMANDS = /^(multi|exec|discard|watch|reset|quit|monitor|[ps]?subscribe)$/i;
 
+/** These can change the reply to a read without naming its key. */
+const UNKEYED_WRITES = /^(eval|evalsha|fcall|select|swapdb|flushdb|flushall)$/i;
+
+/** Whether the reply to a read may depend on an earlier command of its transaction. @param {Command} read @param {Command} earlier */
+function dependsOn(read, earlier) {
+    if (READS.has(earlier.name.toLowerCase())) return false;
+    const keys = read.getKeys().map(String);
+    return keys.length === 0 || UNKEYED_WRITES.test(earlier.name) || earlier.args.some((arg) => keys.includes(String(arg)));
+}
+
 function refuseExec() {
     throw new TypeError("do not execute this transaction: it is committed when the handler returns");
 }
@@ -32,7 +42,7 @@ class Recording {
     #pipeline;
     /** @type {ChainableCommander} */
     #transaction;
-    /** @type {Set<unknown>} The values of the reads that were awaited. */
+    /** @type {Set<unknown>} The placeholders that an `await` of a read has given. */
     #awaitedReads = new Set();
 
     /** @param {Redis} db @param {{ returnsReplies?: boolean }} [options] Whether the application gets the replies after the commit. */
@@ -51,7 +61,7 @@ class Recording {
                 pipeline._shaToScript[script.sha] = script;
             },
         });
-        this.#transaction = guard(pipeline, (value) => this.#noteAwaitedRead(value));
+        this.#transaction = guard(pipeline, (command, placeholder) => this.#awaitRead(command, placeholder));
     }
 
     /** The object for the application. @returns {ChainableCommander} */
@@ -96,10 +106,24 @@ class Recording {
         });
     }
 
-    /** @param {unknown} value */
-    #noteAwaitedRead(value) {
-        if (!this.#returnsReplies) throw noReply(commandOf(value));
-        this.#awaitedReads.add(value);
+    /**
+     * Under a lock, the application may want the value now, or only among the replies of the commit. So the read is also sent at once,
+     * unless it would miss a queued write.
+     * @param {Command} command @param {unknown} placeholder
+     */
+    #awaitRead(command, placeholder) {
+        if (!this.#returnsReplies) throw noReply(command.name);
+
+        /** @type {Command[]} */
+        const queue = this.#pipeline._queue;
+        if (queue.slice(1, queue.indexOf(command)).some((earlier) => dependsOn(command, earlier))) {
+            this.#awaitedReads.add(placeholder);
+            return placeholder;
+        }
+
+        // The arguments already have the client's `keyPrefix`.
+        const { constructor, name, args, replyEncoding } = /** @type {any} */ (command);
+        return this.#db.sendCommand(new constructor(name, args, { replyEncoding }));
     }
 
     #refuseAwaitedReads() {

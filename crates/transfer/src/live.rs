@@ -139,6 +139,10 @@ pub(crate) fn finish_without_source(mut target: Connection) -> anyhow::Result<()
     }
     if state.has_failed_commands {
         print_line("WARNING: replicated commands have failed here, and their keys were not copied again.");
+    } else if state.has_lost_replies {
+        print_line(
+            "WARNING: the replies to some replicated commands were lost, so one may have failed here.",
+        );
     }
     finish(&mut checkpoint)
 }
@@ -291,11 +295,6 @@ impl Monitor<'_> {
         }
         let differences = compare_keys::run(sides, command.samples.filter(|_| !is_suspect), 0, skips)?;
         if !self.is_quiet(activity)? {
-            return Ok(false);
-        }
-        if is_suspect && differences.count > differences.losses {
-            print_line("a command whose reply was lost may have failed: copying the keys that differ");
-            locked(checkpoint).state.has_failed_commands = true;
             return Ok(false);
         }
         ensure!(

@@ -47,14 +47,19 @@ const FORMS = [
     [(t, k) => t.incr(k).get(k, () => {}), /no reply/],
     [async (t, k) => t.set(k, (await t.lpop(k)) ?? 0), /no reply/],
     [async (t, k) => t.set(k, (await t.lpop(k, 2)).length), /no reply/],
-    [async (t, k) => t.set(k, (await t.get(k)) === "a" ? 1 : 2), /no reply/],
-    [async (t, k) => (await t.exists(k)) && t.incr(k), /no reply/],
     [async (t, k) => void ((await t.incr(k).getbit(k, 0)) || t.incr(k)), /no reply/],
     [(t, k) => (function* () { yield t.incr(k); })(), /generator/],
 ];
 // Only the transaction of a lock returns the replies to its reads.
 const RETURNED_READ = [(t, k) => t.incr(k).get(k), /no reply/];
-const HANDLER_FORMS = [...FORMS, RETURNED_READ];
+// It also answers an awaited read that no queued write can change.
+const AWAITED_READS = [
+    [async (t, k) => t.set(k, (await t.get(k)) === null ? 1 : 2), 1],
+    [async (t, k) => (await t.exists(k)) || t.incr(k), 1],
+    [async (t, k) => void (await t.incr(k).get(`${k}:other`)), 1],
+    [async (t, k) => t.set(k, Object.keys(await t.hgetall(k)).length), 0],
+];
+const HANDLER_FORMS = [...FORMS, RETURNED_READ, ...AWAITED_READS.map(([form]) => [form, /no reply/])];
 
 /** `commit` gets a form, its key and its position. */
 async function check(name, forms, commit) {
@@ -90,9 +95,14 @@ await runAll({
     },
 
     "the forms under a lock": (name) => withLock(db, name, async (lock) => {
-        await check(name, FORMS, (form, key) => lock.transaction((transaction) => form(transaction, key)));
+        await check(name, [...FORMS, ...AWAITED_READS], (form, key) => lock.transaction((transaction) => form(transaction, key)));
         assert.deepEqual(await lock.transaction(async (t) => t.hset(`${name}:h`, { a: 1 }).hgetall(`${name}:h`)), [1, { a: "1" }]);
         assert.deepEqual(await lock.transaction((t) => Promise.all([t.hlen(`${name}:h`), t.hget(`${name}:h`, "a")])), [1, "1"]);
+        assert.deepEqual(await lock.transaction(async (t) => {
+            await t.incr(`${name}:n`);
+            assert.deepEqual(await t.hgetBuffer(`${name}:h`, "a"), Buffer.from("1"));
+            await t.hlen(`${name}:h`);
+        }), [1, Buffer.from("1"), 1]);
     }),
 
     async "a result has null in place of the return value of a write"(name) {
@@ -132,8 +142,10 @@ await runAll({
             await assert.rejects(queue.add(null, { after: [wrong] }), /must be a string/);
             await assert.rejects(queue.addMany([{ data: null, after: [wrong] }]), /must be a string/);
             await assert.rejects(queue.addSaga(wrong, [{ data: null }]), /must be a string/);
+            if (wrong === null) continue;
             for (const method of ["job", "result", "cancel", "retry"]) await assert.rejects(queue[method](wrong), /must be a string/);
         }
+        assert.deepEqual([await queue.job(null), await queue.cancel(null), await queue.retry(null)], [null, 0, 0]);
         for (const option of ["id", "group", "task"]) await assert.rejects(queue.add(null, { [option]: handle }), /must be a string/);
 
         const ids = [7, Buffer.from("bytes"), { toString: () => "custom" }];

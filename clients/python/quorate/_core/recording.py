@@ -46,10 +46,12 @@ def _no_reply(command: str) -> Misuse:
 class _Block:
     """An open `with` block, and the state of its transaction at its start."""
 
+    recording: Recording
     length: int
     is_reading: bool
     # A task or thread outside the block has added a command meanwhile.
     is_interleaved: bool = False
+    has_failed: bool = False
 
 
 # The blocks that the running code is within. A task inherits those of its creator.
@@ -132,10 +134,18 @@ class Recording:
             self._unawaited.append(name)
             return self.client.runtime.drive(self._send_now(name, args, options))
 
-        for block in self._blocks:
-            block.is_interleaved |= block not in _entered.get()
+        self._check_blocks()
         self.pipeline.execute_command(*args, **options)
         return self.placeholder(name, _has_true_reply(name, args))
+
+    def _check_blocks(self) -> None:
+        """A block discards the commands from its start to its end, so concurrent tasks could lose some of theirs."""
+        entered = _entered.get()
+        if any(block.recording is self and block.has_failed for block in entered):
+            self._misuse = Misuse("a task has added a command after its `with` block failed")
+            raise self._misuse
+        for block in self._blocks:
+            block.is_interleaved |= block not in entered
 
     async def _send_now(self, name: str, args: Sequence[Any], options: dict[str, Any]) -> Any:
         """Sends WATCH or a read. A write would take effect outside the transaction."""
@@ -182,7 +192,7 @@ class Recording:
 
     def enter_block(self) -> None:
         self.check_open()
-        block = _Block(len(self.pipeline), self._is_reading)
+        block = _Block(self, len(self.pipeline), self._is_reading)
         self._blocks.append(block)
         _entered.set((*_entered.get(), block))
 
@@ -193,6 +203,7 @@ class Recording:
         _entered.set(tuple(block for block in _entered.get() if block is not start))
         if error is None or self._is_closed:
             return
+        start.has_failed = True
         # A handler that catches this error must not complete without the commands of the block.
         if isinstance(error, Misuse):
             self._misuse = error

@@ -216,11 +216,10 @@ fn a_loss_fails_only_the_dependents_of_that_job() {
     for line in ["QADD q x ID named", "QADD q x", "QJOB CANCEL q named"] {
         c.run(line);
     }
-    assert_eq!(state_after(&mut c, "2"), "waiting", "no job without a name was lost");
 
     assert_eq!([c.run("QJOB CANCEL q 3"), c.run(COPY)], ["1", "+OK"]);
-    let states = ["quorate:job:1", "1", "quorate:job:2", "3", "99"].map(|id| state_after(&mut c, id));
-    assert_eq!(states, ["waiting", "waiting", "dead", "dead", "waiting"]);
+    let states = ["quorate:job:1", "1", "quorate:job:2", "2", "3", "99"].map(|id| state_after(&mut c, id));
+    assert_eq!(states, ["waiting", "waiting", "dead", "waiting", "dead", "waiting"]);
 }
 
 #[test]

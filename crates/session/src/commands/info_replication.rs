@@ -19,6 +19,7 @@ struct ListedReplica {
     /// As in Redis, the lag is the time since the replica last responded.
     lag: Option<Duration>,
     is_connected: bool,
+    /// ROLE omits it.
     is_down: bool,
 }
 
@@ -27,7 +28,7 @@ impl ListedReplica {
     fn of_redis(ReplicaStatus { addr, port, is_online, offset, lag }: ReplicaStatus) -> Self {
         let (host, port) = (host_port(&addr).0, port.to_string());
         let state = if is_online { "online" } else { "send_bulk" };
-        Self { host, port, state, offset, lag: Some(lag), is_connected: true, is_down: false }
+        Self { host, port, state, offset, lag: Some(lag), is_connected: true, is_down: !is_online }
     }
 }
 

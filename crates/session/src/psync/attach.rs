@@ -41,7 +41,7 @@ pub(crate) fn replconf(
             // REPLCONF ACK never gets a reply.
             b"ack" => {
                 if let (Some(redis_replica), Ok(offset)) = (redis_replica, number()) {
-                    redis_replica.confirmed.set(offset.max(0).cast_unsigned());
+                    redis_replica.confirmed.set(Some(offset.max(0).cast_unsigned()));
                     redis_replica.heard.set(Instant::now());
                     redis_replica.has_rdb.set(true);
                 }
@@ -126,7 +126,7 @@ fn begin(
         has_rdb: Cell::new(false),
         timed: RefCell::default(),
         offset: Cell::new(0),
-        confirmed: Cell::new(0),
+        confirmed: Cell::new(None),
         heard: Cell::new(Instant::now()),
         is_incomplete: Cell::new(false),
         needs_module: Cell::new(false),

@@ -43,9 +43,9 @@ struct RedisReplica {
     has_rdb: Cell<bool>,
     /// The expiry commands that are sent between the RDB file and the changes.
     timed: RefCell<MemberTtls>,
-    /// The bytes of changes produced for this replica. `confirmed` is the offset that it has acknowledged.
+    /// The bytes of changes produced for this replica. `confirmed` is the offset that it has acknowledged, once it has its data.
     offset: Cell<u64>,
-    confirmed: Cell<u64>,
+    confirmed: Cell<Option<u64>>,
     /// When it connected, or last acknowledged an offset.
     heard: Cell<Instant>,
     /// Whether the warning about omitted data has been logged.
@@ -161,21 +161,23 @@ impl RedisReplicas {
         self.all.borrow().iter().map(buffered).sum()
     }
 
-    /// The length of the longest replication stream. Each replica has its own, which starts at 0.
+    /// The length of the longest replication stream. Each replica has its own, which starts at 0. This is at least 1, so that it differs
+    /// from the offset of a replica without data.
     pub(crate) fn offset(&self) -> Option<u64> {
-        self.all.borrow().iter().map(|replica| replica.offset.get()).max()
+        self.all.borrow().iter().map(|replica| replica.offset.get().max(1)).max()
     }
 
     /// The replicas, as a standalone Redis lists them. The offset of each is [`Self::offset`], less the bytes that it has not confirmed.
     pub(crate) fn listed(&self) -> Vec<ReplicaStatus> {
         let end = self.offset().unwrap_or(0);
         let listed = |replica: &Rc<RedisReplica>| {
-            let behind = replica.offset.get().saturating_sub(replica.confirmed.get());
+            let behind =
+                replica.confirmed.get().map(|confirmed| replica.offset.get().saturating_sub(confirmed));
             ReplicaStatus {
                 addr: replica.connection.peer.addr.clone(),
                 port: replica.connection.replconf.get().port,
                 is_online: replica.waiting.borrow().is_none(),
-                offset: end - behind,
+                offset: behind.map_or(0, |behind| end - behind),
                 lag: replica.heard.get().elapsed(),
             }
         };
@@ -190,7 +192,8 @@ impl RedisReplicas {
             let (addr, port) =
                 (&redis_replica.connection.peer.addr, redis_replica.connection.replconf.get().port);
             let state = if redis_replica.waiting.borrow().is_some() { "copying" } else { "online" };
-            let (offset, confirmed) = (redis_replica.offset.get(), redis_replica.confirmed.get());
+            let (offset, confirmed) =
+                (redis_replica.offset.get(), redis_replica.confirmed.get().unwrap_or(0));
             let behind = offset.saturating_sub(confirmed);
             let _ = write!(
                 out,

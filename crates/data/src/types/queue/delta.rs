@@ -1,8 +1,9 @@
-//! The change of a queue as bytes, which another region applies to its copy: the header, then the jobs and reservations that differ.
+//! The change of a queue as bytes, which another region applies to its copy: the header, then the jobs, reservations and lost jobs that differ.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::lost::LostJobs;
 use super::snapshot::{put_job, put_reservation, take_head, take_job, take_reservation};
 use super::{Job, Queue, Settings};
 use crate::varint::{DecodeError, put_bytes, put_varint, take_bytes, take_varint};
@@ -11,6 +12,8 @@ const JOB: u64 = 0;
 const JOB_REMOVED: u64 = 1;
 const RESERVATION: u64 = 2;
 const RESERVATION_REMOVED: u64 = 3;
+/// All lost jobs, with a number that is no token. The header lacks them, because they are large and most changes leave them alone.
+const LOST_JOBS: u64 = 4;
 
 /// The kind, the number of a job or the token of a reservation, and its encoding.
 type Entry<'a> = (u64, u64, &'a [u8]);
@@ -25,7 +28,7 @@ impl Queue {
     #[must_use]
     pub fn delta_from(&self, old: &Self) -> Vec<u8> {
         let mut out = Vec::new();
-        put_bytes(&mut out, &self.put_head());
+        put_bytes(&mut out, &self.put_head(&LostJobs::default()));
         let mut put = |kind, number, bytes: &[u8]| {
             put_varint(&mut out, kind);
             put_varint(&mut out, number);
@@ -51,6 +54,11 @@ impl Queue {
                 }
             },
         );
+        if self.lost != old.lost {
+            let mut lost = Vec::new();
+            self.lost.put(&mut lost);
+            put(LOST_JOBS, 0, &lost);
+        }
         out
     }
 
@@ -93,8 +101,10 @@ impl Queue {
         Ok(())
     }
 
-    fn apply_entry(&mut self, (kind, number, bytes): Entry<'_>) -> Result<(), DecodeError> {
-        if matches!(kind, JOB | JOB_REMOVED) {
+    fn apply_entry(&mut self, (kind, number, mut bytes): Entry<'_>) -> Result<(), DecodeError> {
+        if kind == LOST_JOBS {
+            self.lost = LostJobs::take(&mut bytes, self.last_number)?;
+        } else if matches!(kind, JOB | JOB_REMOVED) {
             let at = self.jobs.position(|job| job.number < number);
             if self.job(number).is_some()
                 && let Some(old) = self.jobs.remove(at)
@@ -133,7 +143,7 @@ impl Queue {
         }
         self.window = head.window;
         self.groups.set_window(head.groups.window().clone());
-        (self.settings, self.last_number, self.lost) = (head.settings, head.last_number, head.lost.clone());
+        (self.settings, self.last_number) = (head.settings, head.last_number);
         (self.ready_to, self.checked_until_ms) = (head.ready_to, head.checked_until_ms);
     }
 }
@@ -143,7 +153,7 @@ impl Queue {
 pub struct QueueUndo {
     /// The header before the first change.
     head: Queue,
-    /// The oldest entry of a reverse delta for each job, and for each reservation (`true`).
+    /// The oldest entry of a reverse delta for each job, and for each reservation and the lost jobs (`true`).
     entries: BTreeMap<(bool, u64), (u64, Vec<u8>)>,
 }
 

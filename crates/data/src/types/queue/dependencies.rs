@@ -39,14 +39,13 @@ impl Queue {
     /// Otherwise it has completed without a result. After many losses, the queue also suspects its oldest completed jobs.
     #[must_use]
     pub fn may_have_lost(&self, number: u64) -> bool {
-        self.lost.contains(number) && !is_injected(Bug::LostDependencyIsIgnored)
+        self.lost.all.contains(number) && !is_injected(Bug::LostDependencyIsIgnored)
     }
 
-    /// The number of the lost job that may have had this generated ID. In a queue whose lost jobs all had names, a number is only a name.
+    /// The number of the lost job that may have had this generated ID.
     #[must_use]
     pub fn lost_with_generated_id(&self, id: &[u8]) -> Option<u64> {
-        let is_lost = |number: &u64| self.job(*number).is_none() && self.may_have_lost(*number);
-        parse_number(id).filter(|number| self.lost.has_generated_id && is_lost(number))
+        parse_number(id).filter(|number| self.lost.unnamed.contains(*number) && self.job(*number).is_none())
     }
 
     /// Whether a job of this queue has, or had, this number.

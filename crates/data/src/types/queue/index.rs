@@ -158,8 +158,8 @@ impl Queue {
     pub(super) fn remove(&mut self, number: u64) {
         let is_loss = |job: &Job| !job.is_done() || job.result.is_some();
         if let Some(job) = self.job(number).filter(|job| self.notes_lost_jobs && is_loss(job)) {
-            self.lost.has_generated_id |= job.name.is_empty();
-            self.lost.insert(number, number);
+            let has_name = !job.name.is_empty();
+            self.lost.insert(number, has_name);
         }
         self.remove_completed(number);
     }

@@ -10,32 +10,71 @@ use crate::varint::{DecodeError, put_varint, take_varint};
 /// Beyond this many ranges, the two oldest become one. The completed jobs between them then count as lost, which is the safe error.
 const RANGES_MAX: usize = 256;
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct LostJobs {
-    /// The first and the last number of each range, in ascending order. At least one number lies between two ranges.
-    ranges: JobIndex,
-    /// One of the jobs had no name, so its number was its ID.
-    pub(super) has_generated_id: bool,
+    pub(super) all: Numbers,
+    /// Those without a name, whose number was their ID.
+    pub(super) unnamed: Numbers,
 }
 
-footprint!(LostJobs: ranges; has_generated_id);
+footprint!(LostJobs: all, unnamed);
 
 impl LostJobs {
     pub(super) fn is_empty(&self) -> bool {
-        self.ranges.is_empty()
+        self.all.ranges.is_empty()
     }
 
     pub(super) fn memory_bytes(&self) -> usize {
-        self.ranges.len() * size_of::<(u64, u64)>()
+        (self.all.ranges.len() + self.unnamed.ranges.len()) * size_of::<(u64, u64)>()
     }
 
+    pub(super) fn insert(&mut self, number: u64, has_name: bool) {
+        self.all.insert(number, number);
+        if !has_name {
+            self.unnamed.insert(number, number);
+        }
+    }
+
+    /// Adds the jobs of another queue, whose numbers above `kept` grow by `shift`.
+    pub(super) fn add_shifted(&mut self, other: &Self, kept: u64, shift: u64) {
+        self.all.add_shifted(&other.all, kept, shift);
+        self.unnamed.add_shifted(&other.unnamed, kept, shift);
+    }
+
+    pub(super) fn put(&self, out: &mut Vec<u8>) {
+        self.all.put(out);
+        self.unnamed.put(out);
+    }
+
+    /// Reads the result of [`Self::put`] for a queue that has assigned the numbers up to `last_number`.
+    pub(super) fn take(bytes: &mut &[u8], last_number: u64) -> Result<Self, DecodeError> {
+        Ok(Self { all: Numbers::take(bytes, last_number)?, unnamed: Numbers::take(bytes, last_number)? })
+    }
+}
+
+/// A set of job numbers.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Numbers {
+    /// The first and the last number of each range, in ascending order. At least one number lies between two ranges.
+    ranges: JobIndex,
+}
+
+footprint!(Numbers: ranges);
+
+impl PartialEq for Numbers {
+    fn eq(&self, other: &Self) -> bool {
+        self.ranges.iter().eq(other.ranges.iter())
+    }
+}
+
+impl Numbers {
     pub(super) fn contains(&self, number: u64) -> bool {
         let at = self.ranges.position(|(_, last)| *last < number);
         self.ranges.get(at).is_some_and(|(first, _)| *first <= number)
     }
 
     /// Adds the numbers from `first` to `last`.
-    pub(super) fn insert(&mut self, mut first: u64, mut last: u64) {
+    fn insert(&mut self, mut first: u64, mut last: u64) {
         // Absorb the ranges that overlap or touch the new one.
         let at = self.ranges.position(|(_, other_last)| other_last.saturating_add(1) < first);
         while let Some(&(other_first, other_last)) = self.ranges.get(at)
@@ -53,8 +92,7 @@ impl LostJobs {
         }
     }
 
-    /// Adds the jobs of another set, whose numbers above `kept` grow by `shift`.
-    pub(super) fn add_shifted(&mut self, other: &Self, kept: u64, shift: u64) {
+    fn add_shifted(&mut self, other: &Self, kept: u64, shift: u64) {
         for &(first, last) in other.ranges.iter() {
             if first <= kept {
                 self.insert(first, last.min(kept));
@@ -63,13 +101,11 @@ impl LostJobs {
                 self.insert(first.max(kept + 1) + shift, last + shift);
             }
         }
-        self.has_generated_id |= other.has_generated_id;
     }
 
-    /// Appends a set that is not empty: the number of ranges, the flag, and for each range its distance from the previous one and its length.
-    pub(super) fn put(&self, out: &mut Vec<u8>) {
+    /// Appends the number of ranges, and for each range its distance from the previous one and its length.
+    fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, self.ranges.len() as u64);
-        put_varint(out, self.has_generated_id.into());
         let mut lowest = 1;
         for &(first, last) in self.ranges.iter() {
             put_varint(out, first - lowest);
@@ -78,23 +114,21 @@ impl LostJobs {
         }
     }
 
-    /// Reads the result of [`Self::put`] for a queue that has assigned the numbers up to `last_number`.
-    pub(super) fn take(bytes: &mut &[u8], last_number: u64) -> Result<Self, DecodeError> {
-        let (count, flag) = (take_varint(bytes)?, take_varint(bytes)?);
-        if !(1..=RANGES_MAX as u64).contains(&count) || flag > 1 {
+    fn take(bytes: &mut &[u8], last_number: u64) -> Result<Self, DecodeError> {
+        let count = take_varint(bytes)?;
+        if count > RANGES_MAX as u64 {
             return Err(DecodeError);
         }
 
-        let mut lost = Self { has_generated_id: flag == 1, ..Self::default() };
-        let mut lowest = 1_u64;
+        let (mut numbers, mut lowest) = (Self::default(), 1_u64);
         for _ in 0..count {
             let first = lowest.checked_add(take_varint(bytes)?).ok_or(DecodeError)?;
             let last = first.checked_add(take_varint(bytes)?).filter(|last| *last <= last_number);
             let last = last.ok_or(DecodeError)?;
-            lost.insert(first, last);
+            numbers.insert(first, last);
             lowest = last.checked_add(2).ok_or(DecodeError)?;
         }
-        Ok(lost)
+        Ok(numbers)
     }
 }
 
@@ -104,7 +138,7 @@ mod tests {
 
     use super::*;
 
-    fn members(lost: &LostJobs, last: u64) -> BTreeSet<u64> {
+    fn members(lost: &Numbers, last: u64) -> BTreeSet<u64> {
         (1..=last).filter(|number| lost.contains(*number)).collect()
     }
 
@@ -113,7 +147,7 @@ mod tests {
         // A prime, so that squares are scattered over its remainders.
         const LAST: u64 = 3001;
         for count in [1, 50, 200, 1500] {
-            let (mut lost, mut expected) = (LostJobs::default(), BTreeSet::new());
+            let (mut lost, mut expected) = (Numbers::default(), BTreeSet::new());
             for number in (1..=count).map(|step| step * step * 7 % LAST + 1) {
                 lost.insert(number, number);
                 expected.insert(number);
@@ -126,14 +160,14 @@ mod tests {
 
             let mut bytes = Vec::new();
             lost.put(&mut bytes);
-            assert_eq!(members(&LostJobs::take(&mut &bytes[..], LAST).unwrap(), LAST), found);
-            assert!(LostJobs::take(&mut &bytes[..], found.last().unwrap() - 1).is_err());
+            assert_eq!(members(&Numbers::take(&mut &bytes[..], LAST).unwrap(), LAST), found);
+            assert!(Numbers::take(&mut &bytes[..], found.last().unwrap() - 1).is_err());
         }
     }
 
     #[test]
     fn a_merge_renumbers_the_added_jobs() {
-        let (mut own, mut other) = (LostJobs::default(), LostJobs::default());
+        let (mut own, mut other) = (Numbers::default(), Numbers::default());
         own.insert(7, 7);
         other.insert(4, 6);
         own.add_shifted(&other, 5, 3);

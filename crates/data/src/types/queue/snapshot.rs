@@ -30,7 +30,7 @@ impl Collection for Queue {
     }
 
     fn fields_from(&self, start: usize) -> Fields<'_> {
-        let head = (start == 0).then(|| Cow::Owned(self.put_head()));
+        let head = (start == 0).then(|| Cow::Owned(self.put_head(&self.lost)));
         let (from, count) = (start.saturating_sub(1), self.jobs.len());
         let jobs = self.jobs.range(from.min(count)..count).map(|job| put_job(job));
         let reserved = self.reserved.iter_from(from.saturating_sub(count)).map(put_reservation);
@@ -39,17 +39,17 @@ impl Collection for Queue {
 }
 
 impl Queue {
-    pub(super) fn put_head(&self) -> Vec<u8> {
+    pub(super) fn put_head(&self, lost: &LostJobs) -> Vec<u8> {
         let Settings { tries, backoff_ms, limit, group_limit, max_len, keep, is_paused, .. } = self.settings;
-        let flags = u64::from(is_paused) | if self.lost.is_empty() { 0 } else { HAS_LOST_JOB };
+        let flags = u64::from(is_paused) | if lost.is_empty() { 0 } else { HAS_LOST_JOB };
         let settings = [tries, backoff_ms, limit, group_limit, max_len, keep, flags];
         let mut out = Vec::new();
         [self.last_number, self.ready_to.0, self.ready_to.1, self.checked_until_ms]
             .iter()
             .chain(&settings)
             .for_each(|n| put_varint(&mut out, *n));
-        if !self.lost.is_empty() {
-            self.lost.put(&mut out);
+        if !lost.is_empty() {
+            lost.put(&mut out);
         }
         if self.settings.has_extension() {
             self.settings.put_extension(&mut out);
