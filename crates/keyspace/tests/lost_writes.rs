@@ -808,6 +808,22 @@ fn a_merge_keeps_names_dependencies_and_compensations() {
 }
 
 #[test]
+fn a_merge_fails_the_dependent_of_a_job_that_the_other_timeline_has_lost() {
+    const DEPENDENT: &str = "QADD q two ID b AFTER a";
+    for end in [
+        "QJOB CANCEL q a",
+        "QPOP q 1000; RELEASE q $ FATAL",
+        "QSET q KEEP 0; QPOP q 1000; RELEASE q $ FATAL; QSET q KEEP 5",
+    ] {
+        for (lost, newer) in [(DEPENDENT, end), (end, DEPENDENT)] {
+            let mut fork = Fork::overwritten("QSET q KEEP 5; QADD q one ID a", lost, newer);
+            let (due, job) = (fork.read("QPOP q 1000 COUNT 9"), fork.read("QINFO q ID b"));
+            assert!(!due.contains("two") && job.contains("a dependency"), "{lost}, then {newer}: {job}");
+        }
+    }
+}
+
+#[test]
 fn a_job_takes_effect_once_if_another_has_its_id_or_its_number() {
     const WORK: &str = "QPOP q 1000; EVAL redis.call('INCR','n')redis.call('QACK','q',ARGV[1]) 0 $";
     for (shared, lost, newer) in [

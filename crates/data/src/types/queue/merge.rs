@@ -69,7 +69,10 @@ impl Queue {
                         reader <= base.last_number
                             && changed.job(reader).is_some_and(|job| !job.after.contains(&number))
                     });
-                    self.release_waiting(number, now_ms);
+                    match base.job(number).filter(|_| changed.may_have_lost(number)) {
+                        Some(job) => self.fail_dependents_of_removed(job),
+                        None => self.release_waiting(number, now_ms),
+                    }
                 }
                 Some(State::Ended { how: JobOutcome::Done, .. }) => self.release_dependents(number, now_ms),
                 Some(State::Ended { .. }) => self.fail_dependents(number),
@@ -137,19 +140,28 @@ impl Queue {
 
     fn insert_merged(&mut self, mut job: Job) {
         detach(&mut job);
-        if job.state == State::Dependent && job.expires_at_ms == 0 {
+        let is_dependent = job.state == State::Dependent && job.expires_at_ms == 0;
+        if is_dependent && self.notes_lost_jobs {
+            let has_completed =
+                |number: &u64| self.job(*number).map_or(!self.may_have_lost(*number), Job::is_done);
+            job.after = job.after.iter().copied().filter(|number| !has_completed(number)).collect();
+        } else if is_dependent {
             job.after = self.open_dependencies(&job);
-            if job.after.is_empty() {
-                job.state = State::Waiting;
-            }
         }
+        if is_dependent && job.after.is_empty() {
+            job.state = State::Waiting;
+        }
+
         let is_behind = self.reserved.has_name(&job.name)
             || self.in_line(&job.name).any(|other| other.state != State::Blocked);
         if is_behind && matches!(job.state, State::Waiting | State::Claimed { .. }) {
             (job.state, job.is_cancelled, job.request) = (State::Blocked, false, None);
         }
         self.link(&job);
-        let at = self.jobs.position(|other| other.number < job.number);
+        let (number, at) = (job.number, self.jobs.position(|other| other.number < job.number));
         self.jobs.insert(at, Arc::new(job));
+        if is_dependent && self.notes_lost_jobs {
+            self.check_dependencies(number);
+        }
     }
 }
