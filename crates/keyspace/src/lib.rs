@@ -67,6 +67,9 @@ pub mod state;
 /// other through `string.gsub`, 200 levels deep.
 pub const STACK_BYTES: usize = 16 << 20;
 
+/// The key in database 0 that exists while an import is unfinished. Keys may then be missing, and their TTLs postponed.
+pub const IMPORT_KEY: &[u8] = b"quorate:import";
+
 pub use quorate_data::{error::CommandError, glob, level, number, random::Random, rdb, value::Value};
 pub use quorate_script::{LogLevel, LogLine};
 

@@ -233,6 +233,18 @@ fn a_filter_is_sent_as_its_settings_and_its_items() {
 }
 
 #[test]
+fn the_copy_of_a_filter_is_sent_as_a_value() {
+    for add in ["BF.ADD", "CF.ADD"] {
+        let (mut shards, mut merge) = ([mirrored()], Merge::new(1));
+        apply(&mut shards[0], 10, 0, &[add.as_bytes(), b"f", b"a"]);
+        reported(&mut merge, &mut shards);
+        apply(&mut shards[0], 10, 0, &["COPY", "f", "g"].map(str::as_bytes));
+        let sent = text(&reported(&mut merge, &mut shards));
+        assert!(sent.contains("RESTORE") && !sent.contains("COPY"), "{sent}");
+    }
+}
+
+#[test]
 #[ignore = "extended"]
 fn a_compaction_that_stops_at_its_limit_sends_the_whole_filter() {
     // Two layers of 1 Mi buckets with one slot. The older one is empty and the newer one is full.

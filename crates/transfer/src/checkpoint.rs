@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::connection::{Commands, Connection};
 
 /// A hash in database 0, with the fields `run` and `state`.
-pub(crate) const KEY: &[u8] = b"quorate:import";
+pub(crate) const KEY: &[u8] = quorate_keyspace::IMPORT_KEY;
 
 #[derive(Debug, thiserror::Error)]
 #[error("another `quorate import` has taken over")]

@@ -44,6 +44,7 @@ pub(crate) fn run(command: &Import, url: &str, mut target: Connection) -> anyhow
         if source.is_cluster() { None } else { announcement::advice(SourceKind::Standalone, &mut target)? };
     advice.iter().for_each(print_line);
     if checkpoint.state.is_finishing {
+        check_resumed_cut_over(command, &source, &target, &limits)?;
         return finish(&mut checkpoint);
     }
     if command.users {
@@ -104,11 +105,41 @@ pub(crate) fn run(command: &Import, url: &str, mut target: Connection) -> anyhow
     Ok(())
 }
 
+/// Replication ended when the cut-over began to set the TTLs. Clients may have written to either side since.
+fn check_resumed_cut_over(
+    command: &Import,
+    source: &Endpoint,
+    target: &Connection,
+    limits: &Limits,
+) -> anyhow::Result<()> {
+    print_line("resuming an interrupted cut-over: comparing the source (A) with the cluster (B)");
+    let sides = [Side::connect(source)?, Side::single(target.duplicate())];
+    let differences = compare_keys::run(sides, None, 0, skips(command, limits))?;
+    ensure!(
+        differences.count == differences.losses,
+        "no cut-over: {} keys differ since the interrupted one. If the clients use the source, copy everything again with --anew. If \
+         they use the cluster, run --finish",
+        differences.count
+    );
+    Ok(())
+}
+
+/// The keys of the source that the import has left out on purpose.
+fn skips(command: &Import, limits: &Limits) -> Skips {
+    let unsupported = command.skip_unsupported;
+    Skips { unsupported, modules: unsupported && !limits.level.has_module_types }
+}
+
+/// The eviction policy of the cluster, if it can evict keys.
+fn eviction_policy(target: &mut Connection) -> anyhow::Result<Option<String>> {
+    let mut memory = fields(&target.call_raw(0, &[b"INFO", b"memory"])?);
+    let is_limited = memory.get("maxmemory").is_some_and(|bytes| bytes != "0");
+    Ok(memory.remove("maxmemory_policy").filter(|policy| is_limited && policy != "noeviction"))
+}
+
 /// Refuses an eviction policy that could evict the checkpoint. Without the checkpoint, postponed TTLs would never be restored.
 fn check_eviction(target: &mut Connection) -> anyhow::Result<()> {
-    let memory = fields(&target.call_raw(0, &[b"INFO", b"memory"])?);
-    let is_limited = memory.get("maxmemory").is_some_and(|bytes| bytes != "0");
-    match memory.get("maxmemory_policy").filter(|policy| is_limited && policy.starts_with("allkeys")) {
+    match eviction_policy(target)?.filter(|policy| policy.starts_with("allkeys")) {
         Some(policy) => bail!(
             "nothing was written: with {policy} the cluster may evict the checkpoint key of the import. Until the cut-over, use \
              CONFIG SET maxmemory-policy noeviction"
@@ -272,6 +303,21 @@ impl Monitor<'_> {
         Ok(is_quiet)
     }
 
+    /// The number of keys to compare, or `None` for all. Samples could miss the few keys that are known to be at risk.
+    fn samples(&mut self, checked: Option<Scope>) -> anyhow::Result<Option<u64>> {
+        let Some(samples) = self.shared.command.samples else { return Ok(None) };
+        let has_lost_replies = locked(&self.shared.checkpoint).state.has_lost_replies;
+        let risk = if has_lost_replies && checked != Some(Scope::AllKeys) {
+            "the replies to some commands were lost"
+        } else if eviction_policy(&mut self.target)?.is_some() {
+            "the cluster may have evicted keys"
+        } else {
+            return Ok(Some(samples));
+        };
+        print_line(format!("{risk}: comparing all keys despite --samples"));
+        Ok(None)
+    }
+
     /// Compares the source with the cluster. Returns false if the source received writes after `activity` was sampled.
     fn verify(&mut self, activity: (u64, u64)) -> anyhow::Result<bool> {
         let shared @ Shared { command, source, checkpoint, translator, .. } = self.shared;
@@ -287,13 +333,7 @@ impl Monitor<'_> {
         }
         print_line("caught up: comparing the source (A) with the cluster (B)");
         let sides = [Side::connect(source)?, Side::single(self.target.duplicate())];
-        let unsupported = command.skip_unsupported;
-        let skips = Skips { unsupported, modules: unsupported && !translator.has_module_types };
-        let is_suspect = scope != Some(Scope::AllKeys) && locked(checkpoint).state.has_lost_replies;
-        if is_suspect && command.samples.is_some() {
-            print_line("the replies to some commands were lost: comparing all keys despite --samples");
-        }
-        let differences = compare_keys::run(sides, command.samples.filter(|_| !is_suspect), 0, skips)?;
+        let differences = compare_keys::run(sides, self.samples(scope)?, 0, skips(command, &shared.limits))?;
         if !self.is_quiet(activity)? {
             return Ok(false);
         }

@@ -3,10 +3,10 @@
 use std::io::{self, Write};
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use quorate_client::Client;
 use quorate_env::wall_ms;
-use quorate_keyspace::{Keyspace, glob, rdb};
+use quorate_keyspace::{IMPORT_KEY, Keyspace, glob, rdb};
 use quorate_resp::Value;
 
 use crate::cli;
@@ -105,6 +105,11 @@ pub(crate) fn run(
     // Report a wrong address or password before reading a large backup.
     connect()?;
     let keyspace = read()?;
+    ensure!(
+        !has_live_import(&keyspace),
+        "this state is from before the cut-over of a live import, so its TTLs are postponed. Use a later one. Or restore it as a new \
+         cluster, run `quorate import --finish` there, and take the keys from a backup of that"
+    );
     let mut target = Target { client: connect()?, commands: Vec::new(), bytes: 0, counts: Counts::default() };
     quorate_client::admin::disable_redirects(&mut target.client)?;
     for db in (0..keyspace.databases()).filter(|db| keyspace.stats(*db).keys > 0) {
@@ -130,6 +135,12 @@ pub(crate) fn run(
         Some(first_error) => bail!("{failed} keys were not restored. The first one: {first_error}"),
         None => Ok(()),
     }
+}
+
+/// The import of a file also has that key, but stores the real TTLs.
+fn has_live_import(keyspace: &Keyspace) -> bool {
+    let state = keyspace.dump_whole(0, IMPORT_KEY).and_then(|dumped| dumped.payload).unwrap_or_default();
+    String::from_utf8_lossy(&state).contains("\"is_live\":true")
 }
 
 fn restore_key(keyspace: &Keyspace, db: usize, key: &[u8], target: &mut Target) -> io::Result<()> {

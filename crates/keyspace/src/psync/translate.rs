@@ -98,6 +98,8 @@ impl Keyspace {
                 && !is_quorate_only(&record.value)
                 && !has_stream_settings(&record.value, now_ms)
                 && record.value.expirations().is_none()
+                // RedisBloom refuses COPY.
+                && !matches!(record.value, Value::Bloom(_) | Value::Cuckoo(_))
         })
     }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use quorate_env::{Instant, MemoryUse, clock};
 use quorate_keyspace::command::Command;
 use quorate_keyspace::psync::{Merge, RdbFile};
-use quorate_keyspace::{CommandError, Reply};
+use quorate_keyspace::{CommandError, IMPORT_KEY, Reply};
 use quorate_resp::parse_integer;
 use quorate_txn::with_consistent_cut;
 use tokio::task::{spawn_local, yield_now};
@@ -24,6 +24,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 const TOO_MANY: CommandError =
     CommandError::fixed("ERR 8 replicas follow this node already: ask another one");
+const IMPORTING: CommandError = CommandError::fixed(
+    "ERR an import is not finished: complete it, or end it with `quorate import --finish`",
+);
 const ATTACHED: CommandError = CommandError::fixed("ERR this connection is a replica already");
 
 /// `REPLCONF [option value ...]`
@@ -114,6 +117,11 @@ fn begin(
     if redis_replicas.all.borrow().len() >= REDIS_REPLICAS_MAX {
         return Err(TOO_MANY);
     }
+    // The replica may be the source of that import. Its full sync would start another one of the importer, and both sides would end empty.
+    if shards.iter().any(|shard| shard.with_keyspace(|keyspace| keyspace.exists_at(0, IMPORT_KEY, 0))) {
+        return Err(IMPORTING);
+    }
+
     redis_replicas.merge.borrow_mut().get_or_insert_with(|| Merge::new(shards.len()));
     let copies = &copies_of(connection)[..if options.capa_eof { 1 } else { 2 }];
     for shard in shards {
