@@ -119,6 +119,8 @@ pub struct Behaviour {
     pub has_short_cursors: bool,
     /// A job fails if a UID in its `AFTER` names a job that was lost, and its inputs keep the order of `AFTER`.
     pub checks_dependencies: bool,
+    /// A paused queue does not repeat the claims of a `REQUEST`, so a reply with jobs shows that the queue was not paused.
+    pub pauses_repeated_claims: bool,
     /// In a script, INFO has `cluster_enabled` and the real `avg_ttl`, and CLUSTER fails as on a standalone server.
     pub extends_script_info: bool,
     /// Every command is charged for its work and its memory, and a request beyond its limits fails.
@@ -187,6 +189,7 @@ impl Behaviour {
             has_search: eight,
             has_short_cursors: level >= 9,
             checks_dependencies: level >= 9,
+            pauses_repeated_claims: level >= 9,
             extends_script_info: level >= 9,
             charges_commands: level >= 9,
             bounds_bookkeeping: level >= 9,

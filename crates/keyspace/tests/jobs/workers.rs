@@ -157,6 +157,19 @@ pub(crate) fn a_result_lasts_while_a_dependent_may_run() {
     }
 }
 
+#[test]
+fn a_paused_queue_does_not_repeat_a_claim() {
+    for (level, while_paused) in [(8, "a"), (9, "")] {
+        let mut c = Cluster::at_level(level, 1);
+        c.run("QADD q x ID a");
+        let first = claim(&mut c, "REQUEST r");
+        c.run("QJOB PAUSE q *");
+        assert_eq!(ids(&mut c, "REQUEST r"), while_paused);
+        c.run("QJOB RESUME q *");
+        assert_eq!(claim(&mut c, "REQUEST r"), first);
+    }
+}
+
 /// Passes the queue through its `DUMP` payload.
 const COPY: &str = r#"EVAL "return redis.call('RESTORE', 'q', 0, redis.call('DUMP', 'q'), 'REPLACE')" 0"#;
 
@@ -167,6 +180,8 @@ pub(crate) fn a_lost_dependency_fails_its_dependents() {
         ("KEEP 5", "QCOMPLETE q TOKEN 42", "waiting"),
         ("KEEP 0", "QCOMPLETE q TOKEN 42", "dead"),
         ("RETAIN 0", "QCOMPLETE q TOKEN 42", "dead"),
+        ("RETAIN 0", "QCOMPLETE q TOKEN null", "waiting"),
+        ("KEEP 0", "QCOMPLETE q TOKEN null", "waiting"),
         ("RETAIN 1", "QCOMPLETE q TOKEN 42", "dead"),
         ("KEEP 0", "RELEASE q TOKEN FATAL", "dead"),
         ("KEEP 5", "QJOB CANCEL q a", "dead"),

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use super::results::has_content;
 use super::{Job, JobIndex, JobOutcome, Queue, State, add, remove_sorted};
 
 /// The job numbers that an index has under a key.
@@ -156,7 +157,7 @@ impl Queue {
 
     /// Removes a job that was cancelled, has failed, or is past its retention.
     pub(super) fn remove(&mut self, number: u64) {
-        let is_loss = |job: &Job| !job.is_done() || job.result.is_some();
+        let is_loss = |job: &Job| !job.is_done() || job.result.as_deref().is_some_and(has_content);
         if let Some(job) = self.job(number).filter(|job| self.notes_lost_jobs && is_loss(job)) {
             let has_name = !job.name.is_empty();
             self.lost.insert(number, has_name);

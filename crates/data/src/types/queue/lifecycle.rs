@@ -5,6 +5,7 @@ use std::sync::Arc;
 use quorate_inject::{Bug, is_injected};
 
 use super::dependencies::SHOWN_BYTES_MAX;
+use super::results::has_content;
 use super::{Job, JobIndex, JobOutcome, Queue, Schedule, State};
 
 /// The cap on the exponential backoff after a failure.
@@ -106,7 +107,7 @@ impl Queue {
             }
             return match result.is_some() && (self.settings.retain_ms > 0 || self.has_readers(number)) {
                 true => self.end(number, JobOutcome::Done, now_ms, Some(b"")),
-                false if result.is_some() => self.remove(number),
+                false if result.is_some_and(has_content) => self.remove(number),
                 false => self.remove_completed(number),
             };
         };

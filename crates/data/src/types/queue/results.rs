@@ -14,6 +14,11 @@ pub const PROGRESS_BYTES_MAX: usize = 4096;
 /// Results expire at multiples of this time, so that an idle queue needs few log entries to remove them.
 const EXPIRY_STEP_MS: u64 = 1000;
 
+/// Whether a dependent could miss this result. The client packages store `null` for a handler that returns nothing.
+pub(super) fn has_content(result: &[u8]) -> bool {
+    !matches!(result, b"" | b"null")
+}
+
 impl Queue {
     /// Acknowledges a job as done, and stores its result. Returns false if the fencing token is stale.
     pub fn acknowledge_with(&mut self, token: u64, now_ms: u64, result: &[u8]) -> bool {

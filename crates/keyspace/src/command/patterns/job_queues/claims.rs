@@ -46,9 +46,12 @@ pub(crate) fn qpop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if !rest.is_empty() {
         return Err(CommandError::SYNTAX);
     }
-    let now = ctx.keyspace.queue_time();
+
+    let (now, obeys_pause) = (ctx.keyspace.queue_time(), ctx.keyspace.level().pauses_repeated_claims);
     if let Some(request) = request
-        && ctx.get_queue(key)?.is_some_and(|queue| queue.has_claims_of(request))
+        && ctx
+            .get_queue(key)?
+            .is_some_and(|queue| queue.has_claims_of(request) && !(obeys_pause && queue.settings().is_paused))
         && let Some(queue) = ctx.modify_queue(key)?
     {
         reply_claims(&queue.repeat_claims(request, now.ms + ms), reply);
