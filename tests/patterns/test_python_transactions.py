@@ -16,6 +16,7 @@ INCREMENT = "return redis.call('INCR', KEYS[1])"
 
 # The body of a handler, and the value of the key `k` after the commit. The synchronous handlers lack the words `async` and `await`.
 WORKING = {
+    "t.set(k, len(t.delete(k).set(k, 0)))": 2,
     "t.incr(k)": 1,
     "await t.incr(k).incr(k)": 2,
     "return t.incr(k) and None": 1,
@@ -53,6 +54,8 @@ WATCHING = {
 REFUSED = {
     "t.incr(k).execute()": "do not execute",
     "try:\n  async with t:\n    t.incr(k).execute()\nexcept Exception:\n  pass": "do not execute",
+    "try:\n  t.incr(k).execute()\nexcept Exception:\n  await t.reset()": "do not execute",
+    "t.set(k, len(t.set(k, 0, get=True)))": "no reply",
     "t.incr(k).discard()": "not available",
     "t.incr(k).execute_command('EXEC')": "cannot contain EXEC",
     "t.incr(k).execute_command(b'discard')": "cannot contain DISCARD",
@@ -86,7 +89,6 @@ USES = [
     "t.set(k, n)",
     "t.hset(k + 'h', mapping={'id': n})",
     "t.set(k, int(n))",
-    "t.set(k, len(n))",
     "t.set(k, {1: 2}.get(n, 0))",
     "t.set(k, int(n != t.incr(k)))",
     "n['field'] = 1",
@@ -107,7 +109,11 @@ INTERLEAVED = {
     "try:\n  async with t:\n    task = asyncio.create_task(add())\n    await asyncio.sleep(0)\n    1 / 0\n"
     "except ZeroDivisionError:\n  await asyncio.wait([task])": "after its `with` block failed",
 }
-UNAWAITED = {"t.watch(k)\nt.multi()\nt.incr(k)": "WATCH was not awaited", "await t.watch(k)\nt.incr(k)": "INCRBY was not awaited"}
+UNAWAITED = {
+    "t.watch(k)\nt.multi()\nt.incr(k)": "WATCH was not awaited",
+    "await t.watch(k)\nt.incr(k)": "INCRBY was not awaited",
+    "t.incr(k).json().set_file(k + 'j', '$', 'document.json')": "SET_FILE was not awaited",
+}
 
 
 def compile_form(form, is_async, db):

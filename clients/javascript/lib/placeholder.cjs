@@ -10,6 +10,8 @@ const { READS } = require("./reads.cjs");
 
 /** @type {WeakMap<object, string | undefined>} The transactions and the placeholders, with the command of each placeholder. */
 const guarded = new WeakMap();
+/** The reply to these has no length, so that of a chain that ends with one means the transaction. */
+const WITHOUT_LENGTH = /^(decr|decrby|del|p?expire|hdel|hincrby|hset|incr|incrby|[lr]push|lrem|ltrim|mset|publish|[sz]add|setex|[sz]rem|unlink)$/;
 let isEncodingResult = false;
 
 /** @param {string} [command] */
@@ -85,7 +87,7 @@ class Traps {
 
         const member = this.#pipeline[name];
         if (typeof member === "function") return (/** @type {unknown[]} */ ...args) => this.#call(member, args);
-        this.#refuseIfPlaceholder();
+        if (name !== "length" || !this.#hasReplyWithoutLength) this.#refuseIfPlaceholder();
         return member;
     }
 
@@ -104,6 +106,11 @@ class Traps {
     ownKeys() {
         this.#refuseIfPlaceholder();
         return [];
+    }
+
+    get #hasReplyWithoutLength() {
+        if (this.#name === "set") return !this.#command?.args.slice(2).some((arg) => /^get$/i.test(String(arg)));
+        return WITHOUT_LENGTH.test(this.#name ?? "");
     }
 
     get #isRead() {

@@ -18,6 +18,8 @@ const FORMS = [
     [(t, k) => t.incr(k, () => {}), 1],
     [(t, k) => t.addBatch([["incr", k], ["incrby", k, 2]]), 3],
     [(t, k) => t.incr(k).set(k, t.length), 2],
+    [(t, k) => t.set(k, t.del(k).set(k, 0).length), 3],
+    [(t, k) => t.set(k, t.set(k, 0, "GET").length), /no reply/],
     [(t, k) => t.select(1).set(k, 9).select(0).incr(k), 1],
     [(t, k) => (t.defineCommand("bump", { numberOfKeys: 1, lua: `return redis.call('INCR', KEYS[1]) -- ${k}` }), t.bump(k)), 1],
     [(t, k) => t.incr(k).exec(), /do not execute/],

@@ -255,6 +255,24 @@ def test_no_job_starts_after_pause_has_returned(app, mode):
     assert app.runs() == [*before, "pause", *after]
 
 
+@pytest.mark.extended_except("asyncio")
+@pytest.mark.parametrize("app", ["asyncio", "node"], indirect=True)
+def test_a_claim_that_arrives_while_a_handler_blocks_obeys_a_pause(app):
+    app.add_all({"a": {"barrier": "end"}}, "block")
+    app.worker("--concurrency", 2)
+    app.wait_event("a")
+    # The worker's open QPOP claims it.
+    app.add_all({"b": {"transaction": False}}, "count")
+    app.node.call("QJOB", "PAUSE", app.work, "*")
+    # As long as `pause()` waits.
+    time.sleep(0.25)
+    app.open_barrier("end")
+
+    app.finished("a")
+    eventually(lambda: not app.jobs("taken"), "the claim has returned")
+    assert "b" not in app.runs()
+
+
 @pytest.mark.extended_except("node")
 @pytest.mark.parametrize("app", ["asyncio", "node"], indirect=True)
 def test_a_claim_is_confirmed_again_after_another_handler_has_blocked(app):

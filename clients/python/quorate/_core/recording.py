@@ -14,7 +14,7 @@ import dataclasses
 import functools
 import inspect
 import os
-from collections.abc import Callable, Generator, Sequence
+from collections.abc import Awaitable, Callable, Generator, Sequence
 from typing import Any, NoReturn, Self
 
 import redis
@@ -29,6 +29,11 @@ _CONTROL_COMMANDS = {"multi", "exec", "discard", "reset", "quit", "monitor", "su
 _READ_ONLY_FORMS = {"eval": "EVAL_RO", "evalsha": "EVALSHA_RO", "fcall": "FCALL_RO"}
 # The reply to these is true, so `transaction.lpush(key, 1) and None` is no mistake.
 _ALWAYS_TRUE = {"mset", "setex", "psetex", "lpush", "rpush"}
+# The reply to these has no length, so `len` of a chain that ends with one means the transaction.
+_WITHOUT_LENGTH = {
+    "decrby", "del", "expire", "hdel", "hincrby", "hset", "incrby", "lpush", "lrem", "ltrim",
+    "mset", "pexpire", "publish", "rpush", "sadd", "setex", "srem", "unlink", "zadd", "zrem",
+}
 _SET_CONDITIONS = {"NX", "XX", "GET", "IFEQ", "IFNE", "IFDEQ", "IFDNE"}
 # The methods of redis-py's client and pipeline, other than commands, that a guard inherits.
 _INHERITED = {"get_encoder", "get_connection_kwargs", "set_response_callback"}
@@ -110,7 +115,7 @@ class Recording:
         if self._awaited_read:
             raise _no_reply(self._awaited_read)
         if self._unawaited:
-            raise Misuse(f"{self._unawaited[0].upper()} was not awaited: await WATCH, and each command between it and multi()")
+            raise Misuse(f"{self._unawaited[0].upper()} was not awaited: await WATCH, each command between it and multi(), and reads of files")
 
         selected = [text(words(args)[-1]) for args, _ in getattr(self.pipeline, "command_stack", ()) if name_of(args) == "select"]
         if selected and int(selected[-1]) != int(self.client.db.get_connection_kwargs().get("db", 0)):
@@ -160,6 +165,21 @@ class Recording:
             raise Misuse(f"{name.upper()} would take effect outside the transaction: after watch(), call multi() before the first write")
         return await self.client.runtime.request(self.pipeline.execute_command(*args, **options))
 
+    def require_await(self, method: Callable[..., Awaitable[Any]]) -> Callable[..., Awaitable[Any]]:
+        """Wraps a coroutine function of redis-py that queues its commands only when it is awaited."""
+
+        async def run(*args: Any, **options: Any) -> Any:
+            try:
+                return await method(*args, **options)
+            finally:
+                self._unawaited.remove(method.__name__)
+
+        def call(*args: Any, **options: Any) -> Awaitable[Any]:
+            self._unawaited.append(method.__name__)
+            return run(*args, **options)
+
+        return call
+
     def expect_reply(self, command: str) -> None:
         """The application awaits or returns a command. For a read, only a later `execute` can give that a purpose."""
         if command not in READS:
@@ -171,7 +191,9 @@ class Recording:
     def execute_now(self, raise_on_error: bool) -> Any:
         self.check_open()
         if self.execute is None:
-            raise Misuse("do not execute this transaction: it is committed when the handler returns")
+            # Code that catches this error often resets the pipeline, which would complete the job without its commands.
+            self._misuse = Misuse("do not execute this transaction: it is committed when the handler returns")
+            raise self._misuse
         self._awaited_read = None
         self.check_complete()
 
@@ -295,6 +317,9 @@ class Guard:
     def _command_group(self, name: str, args: Any, options: Any) -> Any:
         group = getattr(super(), name)(*args, **options)
         group.pipeline = _refusal("pipeline")
+        for method_name in ("set_file", "set_path"):
+            if inspect.iscoroutinefunction(method := getattr(group, method_name, None)):
+                setattr(group, method_name, self._recording.require_await(method))
         return group
 
     def __len__(self) -> int:
@@ -322,7 +347,11 @@ class Placeholder(Guard):
 
     __str__ = __repr__ = __format__ = __bytes__ = __int__ = __float__ = __reduce_ex__ = _refuse
     __eq__ = __ne__ = __hash__ = _refuse
-    __len__ = __iter__ = __contains__ = __getitem__ = __setitem__ = __delitem__ = _refuse
+    __iter__ = __contains__ = __getitem__ = __setitem__ = __delitem__ = _refuse
+
+    def __len__(self) -> int:
+        is_plain_set = self._command == "set" and self._is_true
+        return super().__len__() if is_plain_set or self._command in _WITHOUT_LENGTH else self._refuse()
 
     def __bool__(self) -> bool:
         return self._is_true or self._refuse()

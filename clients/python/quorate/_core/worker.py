@@ -40,6 +40,10 @@ JobType = TypeVar("JobType", bound=BaseJob)
 # While handlers take less than this, the worker claims ahead and does not wait for acknowledgements.
 _SHORT_SECONDS = 0.01
 _TICK_SECONDS = 0.05
+# A longer time between two ticks shows that the worker could not read its replies.
+_BLOCKED_SECONDS = 0.15
+# A worker that is blocked during each reply starts the job after this many.
+_BLOCKED_REPLIES_MAX = 3
 # The longest time between renewals, which reveal a cancellation. A prefetched job waits no longer for a slot.
 _RENEWAL_SECONDS = 0.9
 # The time that the handler of a lost job has to return by itself, before its task is cancelled.
@@ -131,6 +135,8 @@ class BaseWorker(Generic[Db, JobType]):
         self._unreported = 0
         self._is_claiming = False
         self._last_start = -math.inf
+        # When the timer loop has last run, or `inf` while it is idle, and when it has last found itself late.
+        self._ticked_at, self._blocked_at = math.inf, -math.inf
         # A moving average of the handlers' durations.
         self._duration = math.inf
         self._has_room, self._has_jobs, self._stopping, self._closed = (self._runtime.event() for _ in range(4))
@@ -265,12 +271,21 @@ class BaseWorker(Generic[Db, JobType]):
         self._request_stop()
 
     def _accept(self, replies: list[Any], requested_at: float) -> None:
-        now = time.monotonic()
-        claims = [_Claim(self._make_job(reply), requested_at, received_at=now, confirmed_at=now) for reply in replies]
+        now, arrived_at = time.monotonic(), self._arrival(requested_at)
+        claims = [_Claim(self._make_job(reply), requested_at, received_at=now, confirmed_at=arrived_at) for reply in replies]
         with self._lock:
             self._ready += claims
+            self._ticked_at = min(self._ticked_at, now)
             self._has_jobs.set()
             self._wake_slot()
+
+    def _arrival(self, sent_at: float) -> float:
+        """The time at which the current reply has arrived. It may have waited while a handler blocked the event loop or held the GIL."""
+        now = time.monotonic()
+        return sent_at if self._was_blocked_since(sent_at, now) else now
+
+    def _was_blocked_since(self, since: float, now: float) -> bool:
+        return self._blocked_at > since or now - self._ticked_at > _BLOCKED_SECONDS
 
     # Slots
 
@@ -356,10 +371,14 @@ class BaseWorker(Generic[Db, JobType]):
             await self._ask(claim, starts=False, checks_pause=True)
         await self._ask(claim, starts=True, checks_pause=False)
 
+        blocked_replies = 0
         while claim.is_outdated() and not claim.job.is_lost:
+            sent_at = time.monotonic()
             await self._ask(claim, starts=True, checks_pause=True)
+            if self._was_blocked_since(sent_at, time.monotonic()) and blocked_replies < _BLOCKED_REPLIES_MAX:
+                blocked_replies += 1
             # Another handler may have blocked the event loop since the reply. If none has started, a new reply would be no more recent.
-            if self._last_start < claim.confirmed_at:
+            elif self._last_start < claim.confirmed_at:
                 return
 
     async def _ask(self, claim: _Claim, *, starts: bool, checks_pause: bool) -> None:
@@ -433,7 +452,7 @@ class BaseWorker(Generic[Db, JobType]):
                     # A renewal by the timer would start the claim.
                     claim.renew_at = sent + self._renewal if starts else math.inf
                     if checks_pause:
-                        claim.confirmed_at = time.monotonic()
+                        claim.confirmed_at = self._arrival(sent)
                 # A renewal can cross the acknowledgement.
                 elif claim.state in (_State.CLAIMED, _State.RUNNING) and not claim.job.is_lost:
                     log.warning("job %s of %s is no longer claimed by this worker", claim.job.id, self.queue)
@@ -449,6 +468,9 @@ class BaseWorker(Generic[Db, JobType]):
         while await self._has_jobs.wait() and not await self._closed.wait(min(_TICK_SECONDS, self._renewal / 2)):
             now = time.monotonic()
             with self._lock:
+                if now - self._ticked_at > _BLOCKED_SECONDS:
+                    self._blocked_at = now
+                self._ticked_at = now
                 for claim in list(self._active):
                     self._tick(claim, now)
                 if self._ready and len(self._active) >= self._concurrency and now - self._ready[0].received_at > self._renewal:
@@ -457,6 +479,7 @@ class BaseWorker(Generic[Db, JobType]):
                         self._finish(self._ready.popleft(), RETURNED)
                 if not (self._active or self._ready or self._unreported or self._closed.is_set()):
                     self._has_jobs.clear()
+                    self._ticked_at = math.inf
             # Claims may expire before the socket timeout reveals a stalled node.
             if now - max(self._reporter.sent_at, checked_at) > _RENEWAL_SECONDS:
                 checked_at = now
