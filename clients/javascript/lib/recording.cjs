@@ -17,7 +17,9 @@ const UNKEYED_WRITES = /^(eval|evalsha|fcall|select|swapdb|flushdb|flushall)$/i;
 /** Whether the reply to a read may depend on an earlier command of its transaction. @param {Command} read @param {Command} earlier */
 function dependsOn(read, earlier) {
     if (READS.has(earlier.name.toLowerCase())) return false;
-    const keys = read.getKeys().map(String);
+    // ioredis does not know the keys of module commands, and SORT_RO reads others through its patterns.
+    const keys = (/^(json|bf|cf)\./i.test(read.name) ? read.args : read.getKeys()).map(String);
+    if (/^sort_ro$/i.test(read.name)) return true;
     return keys.length === 0 || UNKEYED_WRITES.test(earlier.name) || earlier.args.some((arg) => keys.includes(String(arg)));
 }
 

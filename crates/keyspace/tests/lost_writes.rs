@@ -824,6 +824,14 @@ fn a_merge_fails_the_dependent_of_a_job_that_the_other_timeline_has_lost() {
 }
 
 #[test]
+fn a_merge_fails_the_dependent_of_a_job_that_it_leaves_out() {
+    const SAGA: &str = "QSAGA q a STEP one";
+    let mut fork = Fork::overwritten("QSET q KEEP 5", &format!("{SAGA}; QADD q two ID b AFTER a"), SAGA);
+    let (due, job) = (fork.read("QPOP q 1000 COUNT 9"), fork.read("QINFO q ID b"));
+    assert!(!due.contains("two") && job.contains("a dependency"), "{due}: {job}");
+}
+
+#[test]
 fn a_job_takes_effect_once_if_another_has_its_id_or_its_number() {
     const WORK: &str = "QPOP q 1000; EVAL redis.call('INCR','n')redis.call('QACK','q',ARGV[1]) 0 $";
     for (shared, lost, newer) in [

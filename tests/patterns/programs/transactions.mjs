@@ -50,12 +50,14 @@ const FORMS = [
     [async (t, k) => t.set(k, (await t.lpop(k)) ?? 0), /no reply/],
     [async (t, k) => t.set(k, (await t.lpop(k, 2)).length), /no reply/],
     [async (t, k) => void ((await t.incr(k).getbit(k, 0)) || t.incr(k)), /no reply/],
+    [async (t, k) => void ((await t.incr(k).sort_ro("list", "GET", "*")) || 0), /no reply/],
     [(t, k) => (function* () { yield t.incr(k); })(), /generator/],
 ];
 // Only the transaction of a lock returns the replies to its reads.
 const RETURNED_READ = [(t, k) => t.incr(k).get(k), /no reply/];
 // It also answers an awaited read that no queued write can change.
 const AWAITED_READS = [
+    [async (t, k) => (await t.incr(k).call("JSON.GET", `${k}:other`)) ?? t.incr(k), 2],
     [async (t, k) => t.set(k, (await t.get(k)) === null ? 1 : 2), 1],
     [async (t, k) => (await t.exists(k)) || t.incr(k), 1],
     [async (t, k) => void (await t.incr(k).get(`${k}:other`)), 1],

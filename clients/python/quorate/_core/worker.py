@@ -285,7 +285,9 @@ class BaseWorker(Generic[Db, JobType]):
         return sent_at if self._was_blocked_since(sent_at, now) else now
 
     def _was_blocked_since(self, since: float, now: float) -> bool:
-        return self._blocked_at > since or now - self._ticked_at > _BLOCKED_SECONDS
+        """An idle worker has no ticks, so it cannot rule that out for any long wait."""
+        awake_at = since if self._ticked_at == math.inf else self._ticked_at
+        return self._blocked_at > since or now - awake_at > _BLOCKED_SECONDS
 
     # Slots
 

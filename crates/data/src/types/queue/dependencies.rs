@@ -149,6 +149,11 @@ impl Queue {
         self.fail_soon(HAS_FAILED, &job.id(), self.dependents_of(job.number));
     }
 
+    /// The same for a job that may have completed, and has lost its result.
+    pub(super) fn fail_dependents_of_lost(&mut self, number: u64) {
+        self.fail_soon(IS_GONE, Job::uid(number).as_bytes(), self.dependents_of(number));
+    }
+
     fn fail_soon(&mut self, cause: &[u8], id: &[u8], dependents: Vec<u64>) {
         let reason = [cause, &id[..id.len().min(SHOWN_BYTES_MAX)]].concat();
         for dependent in dependents {

@@ -48,7 +48,10 @@ impl LostJobs {
 
     /// Reads the result of [`Self::put`] for a queue that has assigned the numbers up to `last_number`.
     pub(super) fn take(bytes: &mut &[u8], last_number: u64) -> Result<Self, DecodeError> {
-        Ok(Self { all: Numbers::take(bytes, last_number)?, unnamed: Numbers::take(bytes, last_number)? })
+        let lost =
+            Self { all: Numbers::take(bytes, last_number)?, unnamed: Numbers::take(bytes, last_number)? };
+        // A snapshot omits an empty set, so that must not hide any state.
+        if lost.is_empty() && !lost.unnamed.ranges.is_empty() { Err(DecodeError) } else { Ok(lost) }
     }
 }
 
@@ -163,6 +166,12 @@ mod tests {
             assert_eq!(members(&Numbers::take(&mut &bytes[..], LAST).unwrap(), LAST), found);
             assert!(Numbers::take(&mut &bytes[..], found.last().unwrap() - 1).is_err());
         }
+    }
+
+    #[test]
+    fn an_empty_set_has_no_unnamed_jobs() {
+        assert!(LostJobs::take(&mut &[0, 0][..], 9).is_ok());
+        assert!(LostJobs::take(&mut &[0, 1, 0, 0][..], 9).is_err());
     }
 
     #[test]

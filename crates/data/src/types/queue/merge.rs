@@ -29,7 +29,6 @@ impl Queue {
         let mut numbers = changed.changed_jobs(base);
         numbers.sort_unstable();
         numbers.dedup();
-        numbers.retain(|number| !except.contains(number));
         let added = changed.jobs_from(base.last_number.saturating_add(1)).filter(|_| shift > 0);
         let renamed =
             BTreeMap::from_iter(added.filter_map(|job| {
@@ -39,9 +38,14 @@ impl Queue {
         for number in numbers {
             let (old, new) = (base.job(number), renamed.get(&number).or_else(|| changed.job(number)));
             let applies = match old {
+                _ if except.contains(&number) => false,
                 Some(old) => self.take_if_unchanged(old, new),
                 None => number > base.last_number && new.is_some_and(|job| !self.has_equivalent(job)),
             };
+            // The dependents of an added job that is left out must not take it for a completed one.
+            if !applies && number > base.last_number && self.notes_lost_jobs {
+                self.lost.insert(renumber(number), true);
+            }
             let Some(job) = new.or(old).filter(|_| applies) else { continue };
             merged.push((renumber(number), [&job.name, &old.unwrap_or(job).name]));
             if new.is_some() {
@@ -69,9 +73,10 @@ impl Queue {
                         reader <= base.last_number
                             && changed.job(reader).is_some_and(|job| !job.after.contains(&number))
                     });
-                    match base.job(number).filter(|_| changed.may_have_lost(number)) {
-                        Some(job) => self.fail_dependents_of_removed(job),
-                        None => self.release_waiting(number, now_ms),
+                    if changed.may_have_lost(number) {
+                        self.fail_dependents_of_lost(number);
+                    } else {
+                        self.release_waiting(number, now_ms);
                     }
                 }
                 Some(State::Ended { how: JobOutcome::Done, .. }) => self.release_dependents(number, now_ms),
