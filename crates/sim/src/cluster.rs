@@ -682,7 +682,8 @@ impl SimCluster {
 
     fn with_node<T>(&self, n: usize, look: impl FnOnce(&Node) -> T) -> Option<T> {
         let machine = &self.machines[n - 1];
-        let node = machine.node.borrow().upgrade()?;
+        // The memory of a dead process can outlive it.
+        let node = machine.node.borrow().upgrade().filter(|_| self.world.is_running(machine.id))?;
         Some(self.world.within(machine.id, move || look(&node)))
     }
 
