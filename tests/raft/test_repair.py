@@ -100,7 +100,8 @@ def test_a_log_that_cannot_be_patched_is_cut_and_sent_again(small, loss):
     assert (node.folder / "quarantine" / path.name).exists() == (loss == "sector")
     assert_whole(small)
     assert small.terms() == term
-    eventually(lambda: "this node votes again" in node.log(), "it has caught up")
+    eventually(lambda: node.status()["failures-to-spare"] == 1, "it has caught up")
+    assert "this node does not vote until" in node.log()
     small.leader().kill()
     small.leader()
     assert node.call("SET", "after", "failover") == "OK"
@@ -239,7 +240,8 @@ def test_any_flipped_byte_is_repaired_under_load(make_cluster, long, figures):
             flip(path, chance.randrange(len(contents[path])), chance.randrange(1, 256))
             node.restart()
             repaired += repairs(node)
-            eventually(lambda: cluster.leader().status()["failures-to-spare"] == 1, "the node votes again")  # noqa: B023
+            # Only the node itself knows that it does not vote.
+            eventually(lambda: all(each.status()["failures-to-spare"] == 1 for each in cluster.nodes), "the node votes again")
     assert_whole(cluster)
     figures(trials=trials, repairs=repaired)
 

@@ -128,14 +128,18 @@ impl Cluster {
         *self.inner.sizes.lock().expect("not poisoned") = sizes;
     }
 
-    /// [`Liveness::failures_to_spare`] of the shard that has the fewest.
+    /// [`Liveness::failures_to_spare`] of the shard that has the fewest. A recovering voter does not count itself: it acknowledges entries,
+    /// but could not elect the next leader.
     #[must_use]
     pub fn failures_to_spare(&self, liveness: &Liveness) -> Option<usize> {
+        let is_voter = liveness.members.get(&self.node_id()).is_some_and(|me| me.is_voter);
+        let is_recovering = is_voter && !self.consensus().trusts_its_log();
         self.inner
             .placed()
             .iter()
             .map(|(_, view)| liveness.with_voters(&view.voters).failures_to_spare())
             .fold(liveness.failures_to_spare(), Option::min)
+            .map(|spare| spare.saturating_sub(is_recovering.into()))
     }
 
     /// The next value of [`PLACEMENT_SETTING`](crate::placement::replicas::PLACEMENT_SETTING) for the leader of shard 0 to write, and a
