@@ -14,12 +14,21 @@ const CONTROL_COMMANDS = /^(multi|exec|discard|watch|reset|quit|monitor|[ps]?sub
 /** These can change the reply to a read without naming its key. */
 const UNKEYED_WRITES = /^(eval|evalsha|fcall|select|swapdb|flushdb|flushall)$/i;
 
+/** The keys of a read, or none if they are unknown. @param {Command} read */
+function keysOf(read) {
+    const { name, args } = read;
+    // ioredis does not know the commands of modules.
+    if (/^json\.mget$/i.test(name)) return args.slice(0, -1);
+    if (/^(json\.(?!debug)|bf\.|cf\.)/i.test(name)) return args.slice(0, 1);
+
+    const hasPatterns = /^sort_ro$/i.test(name) && args.slice(1).some((arg) => /^(by|get)$/i.test(String(arg)));
+    return hasPatterns ? [] : read.getKeys();
+}
+
 /** Whether the reply to a read may depend on an earlier command of its transaction. @param {Command} read @param {Command} earlier */
 function dependsOn(read, earlier) {
     if (READS.has(earlier.name.toLowerCase())) return false;
-    // ioredis does not know the keys of module commands, and SORT_RO reads others through its patterns.
-    const keys = (/^(json|bf|cf)\./i.test(read.name) ? read.args : read.getKeys()).map(String);
-    if (/^sort_ro$/i.test(read.name)) return true;
+    const keys = keysOf(read).map(String);
     return keys.length === 0 || UNKEYED_WRITES.test(earlier.name) || earlier.args.some((arg) => keys.includes(String(arg)));
 }
 

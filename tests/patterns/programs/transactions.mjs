@@ -57,7 +57,7 @@ const FORMS = [
 const RETURNED_READ = [(t, k) => t.incr(k).get(k), /no reply/];
 // It also answers an awaited read that no queued write can change.
 const AWAITED_READS = [
-    [async (t, k) => (await t.incr(k).call("JSON.GET", `${k}:other`)) ?? t.incr(k), 2],
+    [async (t, k) => (await t.incr(k).call("JSON.SET", `${k}:j`, "$", 1).call("JSON.GET", `${k}:other`, "$")) ?? t.incr(k), 2],
     [async (t, k) => t.set(k, (await t.get(k)) === null ? 1 : 2), 1],
     [async (t, k) => (await t.exists(k)) || t.incr(k), 1],
     [async (t, k) => void (await t.incr(k).get(`${k}:other`)), 1],

@@ -135,11 +135,11 @@ class BaseWorker(Generic[Db, JobType]):
         self._unreported = 0
         self._is_claiming = False
         self._last_start = -math.inf
-        # When the timer loop has last run, or `inf` while it is idle, and when it has last found itself late.
+        # When the timer loop has last run, and when it has last found itself late.
         self._ticked_at, self._blocked_at = math.inf, -math.inf
         # A moving average of the handlers' durations.
         self._duration = math.inf
-        self._has_room, self._has_jobs, self._stopping, self._closed = (self._runtime.event() for _ in range(4))
+        self._has_room, self._stopping, self._closed = (self._runtime.event() for _ in range(3))
 
     def start(self) -> Self:
         """Starts the worker in the background. A worker can be started once."""
@@ -221,7 +221,6 @@ class BaseWorker(Generic[Db, JobType]):
             if not self._closed.is_set():
                 self._closed.set()
                 self._request_stop()
-                self._has_jobs.set()
                 for claim in self._active:
                     claim.interrupt()
                 self._reporter.close()
@@ -275,8 +274,6 @@ class BaseWorker(Generic[Db, JobType]):
         claims = [_Claim(self._make_job(reply), requested_at, received_at=now, confirmed_at=arrived_at) for reply in replies]
         with self._lock:
             self._ready += claims
-            self._ticked_at = min(self._ticked_at, now)
-            self._has_jobs.set()
             self._wake_slot()
 
     def _arrival(self, sent_at: float) -> float:
@@ -285,9 +282,7 @@ class BaseWorker(Generic[Db, JobType]):
         return sent_at if self._was_blocked_since(sent_at, now) else now
 
     def _was_blocked_since(self, since: float, now: float) -> bool:
-        """An idle worker has no ticks, so it cannot rule that out for any long wait."""
-        awake_at = since if self._ticked_at == math.inf else self._ticked_at
-        return self._blocked_at > since or now - awake_at > _BLOCKED_SECONDS
+        return self._blocked_at > since or now - self._ticked_at > _BLOCKED_SECONDS
 
     # Slots
 
@@ -466,8 +461,9 @@ class BaseWorker(Generic[Db, JobType]):
         self._reporter.confirm(claim.job, on_reply, starts=starts, checks_pause=checks_pause)
 
     async def _keep_time(self) -> None:
-        checked_at = -math.inf
-        while await self._has_jobs.wait() and not await self._closed.wait(min(_TICK_SECONDS, self._renewal / 2)):
+        """It also runs without jobs, because other code can block the worker while it waits for a claim."""
+        checked_at, self._ticked_at = -math.inf, time.monotonic()
+        while not await self._closed.wait(min(_TICK_SECONDS, self._renewal / 2)):
             now = time.monotonic()
             with self._lock:
                 if now - self._ticked_at > _BLOCKED_SECONDS:
@@ -479,9 +475,6 @@ class BaseWorker(Generic[Db, JobType]):
                     self._duration = math.inf
                     while self._ready:
                         self._finish(self._ready.popleft(), RETURNED)
-                if not (self._active or self._ready or self._unreported or self._closed.is_set()):
-                    self._has_jobs.clear()
-                    self._ticked_at = math.inf
             # Claims may expire before the socket timeout reveals a stalled node.
             if now - max(self._reporter.sent_at, checked_at) > _RENEWAL_SECONDS:
                 checked_at = now

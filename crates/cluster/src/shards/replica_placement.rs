@@ -133,7 +133,7 @@ impl Cluster {
     #[must_use]
     pub fn failures_to_spare(&self, liveness: &Liveness) -> Option<usize> {
         let is_voter = liveness.members.get(&self.node_id()).is_some_and(|me| me.is_voter);
-        let is_recovering = is_voter && !self.consensus().trusts_its_log();
+        let is_recovering = is_voter && !self.groups().iter().all(|shard| shard.trusts_its_log());
         self.inner
             .placed()
             .iter()

@@ -35,7 +35,9 @@ pub(crate) fn warnings(views: &[&NodeView]) -> Vec<String> {
 /// How many more voters may fail, as the minimum over all shards. -1 means that a shard has lost its quorum; `None`, that no node reports
 /// it.
 pub(crate) fn failures_to_spare(views: &[&NodeView]) -> Option<i64> {
-    trusted_views(views).iter().filter_map(|view| view.failures_to_spare).min()
+    // A recovering voter is not ready, and is the only node that knows that it does not vote.
+    let with_quorum = views.iter().filter(|view| view.failures_to_spare >= Some(0));
+    trusted_views(views).iter().chain(with_quorum).filter_map(|view| view.failures_to_spare).min()
 }
 
 /// The state of each shard, preferably from a node that knows its leader. A leader that is not among `views` is reported as no leader.
@@ -77,6 +79,14 @@ mod tests {
                 "reported by node 3: e: no majority"
             ]
         );
+    }
+
+    #[test]
+    fn a_recovering_voter_lowers_the_failures_to_spare() {
+        let ready = NodeView { failures_to_spare: Some(1), ..view(1, &[]) };
+        let recovering =
+            NodeView { not_ready: Some(String::new()), failures_to_spare: Some(0), ..view(2, &[]) };
+        assert_eq!(failures_to_spare(&[&ready, &recovering]), Some(0));
     }
 
     #[test]

@@ -42,9 +42,10 @@ impl Queue {
                 Some(old) => self.take_if_unchanged(old, new),
                 None => number > base.last_number && new.is_some_and(|job| !self.has_equivalent(job)),
             };
-            // The dependents of an added job that is left out must not take it for a completed one.
+            // The dependents of an added job that is left out must not take it for a completed one. After a shift, its new
+            // number was never its ID.
             if !applies && number > base.last_number && self.notes_lost_jobs {
-                self.lost.insert(renumber(number), true);
+                self.lost.insert(renumber(number), shift > 0 || new.is_some_and(|job| !job.name.is_empty()));
             }
             let Some(job) = new.or(old).filter(|_| applies) else { continue };
             merged.push((renumber(number), [&job.name, &old.unwrap_or(job).name]));
