@@ -42,6 +42,8 @@ def compact(node):
     """Writes a snapshot, and waits until the log has lost its start."""
     assert node.call("SAVE") == "OK"
     eventually(lambda: not (node.folder / f"log/{1:020}.log").exists(), "the first segment is removed")
+    # A request that SAVE has repeated can start a second snapshot, which would replace a file that the test damages.
+    eventually(lambda: node.info("persistence")["rdb_bgsave_in_progress"] == "0", "no snapshot is being written")
 
 
 def repairs(node):
