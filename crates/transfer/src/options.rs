@@ -62,7 +62,7 @@ pub struct Import {
     #[arg(long)]
     pub(crate) skip_unsupported: bool,
 
-    /// Verify only about N keys at the end, instead of all
+    /// Verify only about N keys at the end, unless the import may have lost a key
     #[arg(long, value_name = "N")]
     pub(crate) samples: Option<u64>,
 
