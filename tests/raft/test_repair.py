@@ -10,6 +10,7 @@ from contextlib import contextmanager
 
 import pytest
 from cluster import LOGS, PATIENCE, binary, eventually
+from test_health import http, is_ready
 
 KEYS = 200
 SMALL_LOG = ["segment-size=1mb", "log-keep-size=0"]
@@ -32,6 +33,26 @@ def flip(path, place, mask=0x10):
 def place_of(node, text):
     """The segment and the offset at which a node's log has `text`."""
     return next((path, at) for path in sorted(node.folder.glob("log/*.log")) if (at := path.read_bytes().find(text)) >= 0)
+
+
+def erase_sector(node, text):
+    """Zeroes the part of a stopped node's log around `text`, with the header of its entry."""
+    path, at = place_of(node, text)
+    with path.open("r+b") as file:
+        file.seek(at - 2048)
+        file.write(bytes(4096))
+
+
+def restart_as_recovering_voter(node, text):
+    """The node must cut its log at `text`. It then stays a recovering voter for an election timeout, which outlasts the test."""
+    node.kill()
+    erase_sector(node, text)
+    node.args += ["--set", "election-timeout-min=299999", "--set", "election-timeout-max=300000", "--set", "write-timeout=600000"]
+    node.restart()
+    assert "the log was cut there" in node.log()
+    eventually(lambda: "does not vote in shard" in http(node, "/health/ready")[1], "only its vote keeps it from being ready")
+    assert not is_ready(node)
+    eventually(lambda: node.status()["failures-to-spare"] == 0, "it leaves itself out")
 
 
 def newest_snapshot(node):
@@ -90,23 +111,27 @@ def test_a_damaged_entry_is_copied_from_another_node(cluster):
 def test_a_log_that_cannot_be_patched_is_cut_and_sent_again(small, loss):
     node, term = small.others(small.leader())[0], small.terms()
     node.kill()
-    path, at = place_of(node, b"<100>")
+    path, _ = place_of(node, b"<100>")
     if loss == "segment":
         path.unlink()
     else:
-        with path.open("r+b") as file:
-            file.seek(at - 2048)
-            file.write(bytes(4096))
+        erase_sector(node, b"<100>")
     node.restart()
     assert "the log was cut there" in node.log()
     assert (node.folder / "quarantine" / path.name).exists() == (loss == "sector")
     assert_whole(small)
     assert small.terms() == term
-    eventually(lambda: node.status()["failures-to-spare"] == 1, "it has caught up")
+    eventually(lambda: is_ready(node) and node.status()["failures-to-spare"] == 1, "it has caught up")
     assert "this node does not vote until" in node.log()
     small.leader().kill()
     small.leader()
     assert node.call("SET", "after", "failover") == "OK"
+
+
+def test_a_recovering_voter_is_not_ready_and_is_no_failure_to_spare(small):
+    node = small.others(small.leader())[0]
+    restart_as_recovering_voter(node, b"<100>")
+    assert http(node, "/health/serving")[0] == 503
 
 
 def test_all_nodes_are_damaged_in_different_places(small):

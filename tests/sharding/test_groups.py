@@ -14,6 +14,7 @@ from load import Load
 from resp_client import ErrorReply, as_map
 from test_backup import quorate
 from test_health import http
+from test_repair import fill, restart_as_recovering_voter
 
 KEYS = [f"key:{n}" for n in range(300)]
 
@@ -49,6 +50,18 @@ def losable(cluster):
     log, nodes = max(groups(cluster.nodes[0]).items(), key=lambda group: sum(roles[n] == "learner" for n in group[1]))
     lost = [cluster.node(n) for n in sorted(nodes, key=lambda n: roles[n] != "learner")[:2]]
     return log, lost, cluster.others(*lost)
+
+
+@pytest.mark.extended
+def test_a_learner_of_log_0_is_a_recovering_voter_in_the_log_of_its_group(six):
+    log, (node, _), _ = losable(six)
+    assert six.nodes[0].roles()[node.number] == "learner"
+    fill(six.nodes[0], size=20_000)
+    six.wait_caught_up()
+    shards = {row["shard"] for row in rows(node) if row["log"] == log}
+    hosted = [n for n in range(100, 200) if node.ask("QUORATE", "SLOTS", "OF", f"k:{n}") in shards]
+    restart_as_recovering_voter(node, b"<%d>" % hosted[0])
+    assert http(node, "/health/serving")[0] == 200
 
 
 @pytest.mark.extended

@@ -158,6 +158,7 @@ impl Cluster {
             && !self.is_drained(self.node_id())
             && !self.lacks_keys()
             && self.can_serve_reads()
+            && !self.consensus().is_recovering_voter()
     }
 
     /// Whether this node has recently completed a linearizable read in shard 0. Cheap.
@@ -373,12 +374,21 @@ impl Cluster {
         self.health().is_active_active.store(is_active_active, Ordering::Relaxed);
     }
 
-    /// Like [`Self::not_ready`], but also while a restored cluster lacks its keys, and while this active-active region is joining or is no member.
+    /// Like [`Self::not_ready`], but also while a restored cluster lacks its keys, while this active-active region is joining or is no member,
+    /// and while this node is a recovering voter.
     #[must_use]
     pub fn not_ready_for_clients(&self) -> Option<String> {
         self.not_ready()
             .or_else(|| self.lacks_keys().then(|| "the keys of the restore are not loaded yet".to_owned()))
             .or_else(|| self.health().region_refusal.lock().expect("not poisoned").map(str::to_owned))
+            .or_else(|| self.pending_recovery())
+    }
+
+    /// Names a shard in which this node does not vote yet. A rolling restart stops the next node when this one is ready, and the remaining
+    /// voters could then be too few to elect a leader.
+    fn pending_recovery(&self) -> Option<String> {
+        let shard = self.groups().iter().find(|shard| shard.is_recovering_voter())?.shard().0;
+        Some(format!("the node does not vote in shard {shard} until it has caught up"))
     }
 
     /// Notes the beginning or the end of building the search indexes after the start of this node.

@@ -132,14 +132,13 @@ impl Cluster {
     /// but could not elect the next leader.
     #[must_use]
     pub fn failures_to_spare(&self, liveness: &Liveness) -> Option<usize> {
-        let is_voter = liveness.members.get(&self.node_id()).is_some_and(|me| me.is_voter);
-        let is_recovering = is_voter && !self.groups().iter().all(|shard| shard.trusts_its_log());
-        self.inner
-            .placed()
-            .iter()
-            .map(|(_, view)| liveness.with_voters(&view.voters).failures_to_spare())
-            .fold(liveness.failures_to_spare(), Option::min)
-            .map(|spare| spare.saturating_sub(is_recovering.into()))
+        let spare = |view: &RaftView| liveness.with_voters(&view.voters).failures_to_spare();
+        let of_placed = self.inner.placed().into_iter().map(|(_, view)| spare(&view));
+
+        let recovering = self.groups().into_iter().filter(Consensus::is_recovering_voter);
+        let of_recovering = recovering.map(|shard| spare(&shard.view()).map(|count| count.saturating_sub(1)));
+
+        of_placed.chain(of_recovering).fold(liveness.failures_to_spare(), Option::min)
     }
 
     /// The next value of [`PLACEMENT_SETTING`](crate::placement::replicas::PLACEMENT_SETTING) for the leader of shard 0 to write, and a

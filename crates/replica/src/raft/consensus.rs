@@ -123,6 +123,12 @@ impl Consensus {
         self.trust.is_trusted()
     }
 
+    /// Whether this node is a voter that does not [vote normally](Self::trusts_its_log) yet.
+    #[must_use]
+    pub fn is_recovering_voter(&self) -> bool {
+        !self.trusts_its_log() && self.view().voters.contains(&self.identity.node_id())
+    }
+
     /// On shard 0: whether every shard that has entries is open, and votes normally.
     pub(super) fn trusts_all_logs(&self) -> bool {
         let is_trusted = |shard| match self.node_shared.shards.get(shard) {
