@@ -185,9 +185,16 @@ impl Shards {
         &self.opened()[self.of(key)]
     }
 
-    /// Waits until all shards have applied everything committed before the call.
-    pub async fn catch_up(&self) {
-        self.opened()[0].catch_up().await;
+    /// At the start of the node: waits until all shards have applied everything committed before the call.
+    pub async fn catch_up(&self, cluster: &Cluster) {
+        let first = &self.opened()[0];
+        first.catch_up().await;
+        cluster.shards().created_at_start.get_or_init(|| {
+            first.with_keyspace(|k| {
+                k.metadata().keys().filter(|name| name.starts_with(INITIAL_VOTERS_PREFIX)).count()
+            })
+        });
+
         while !self.is_newest(&self.slot_map()) {
             clock::sleep(POLL_INTERVAL).await;
         }

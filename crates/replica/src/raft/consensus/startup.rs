@@ -125,17 +125,21 @@ impl Consensus {
     }
 
     /// Starts Raft for another shard, with snapshots in `dir`. `founders` is the shard's encoded initial membership.
+    /// `is_announced_in_this_run` means that no earlier run of this node can have opened the shard.
     pub fn start_shard<'a>(
         &'a self,
         shard: ShardId,
         dir: PathBuf,
         founders: &'a [u8],
+        is_announced_in_this_run: bool,
         handler: Arc<dyn ClusterHandler>,
     ) -> BoxFuture<'a, io::Result<(Self, ReplicaFeed)>> {
         Box::pin(async move {
+            // A repair that cut the log may have removed every trace of a shard, but only of one that existed then.
+            let may_have_been_cut = self.doubts.discarded && !is_announced_in_this_run;
             let is_new = self.bootstrap_log(shard, founders).await?
                 && self.log.vote(shard).is_none()
-                && !self.doubts.discarded
+                && !may_have_been_cut
                 && !self.node_shared.recovering.lock().expect("not poisoned").contains(&shard);
             let doubts = if is_new { LogDoubts::default() } else { self.doubts };
             let node_shared = NodeShared {
