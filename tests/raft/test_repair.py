@@ -2,6 +2,7 @@
 
 import random
 import shutil
+import socket
 import subprocess
 import threading
 import time
@@ -51,7 +52,6 @@ def restart_as_recovering_voter(node, text):
     node.restart()
     assert "the log was cut there" in node.log()
     eventually(lambda: "does not vote in shard" in http(node, "/health/ready")[1], "only its vote keeps it from being ready")
-    assert not is_ready(node)
     eventually(lambda: node.status()["failures-to-spare"] == 0, "it leaves itself out")
 
 
@@ -130,8 +130,28 @@ def test_a_log_that_cannot_be_patched_is_cut_and_sent_again(small, loss):
 
 def test_a_recovering_voter_is_not_ready_and_is_no_failure_to_spare(small):
     node = small.others(small.leader())[0]
-    restart_as_recovering_voter(node, b"<100>")
-    assert http(node, "/health/serving")[0] == 503
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(f"\0quorate-{node.port}")
+        node.environment["NOTIFY_SOCKET"] = f"@quorate-{node.port}"
+        restart_as_recovering_voter(node, b"<100>")
+        eventually(lambda: http(node, "/health/serving")[0] == 503, "it does not count as serving")
+        with pytest.raises(BlockingIOError):
+            systemd.recv(100, socket.MSG_DONTWAIT)
+
+
+@pytest.mark.separate_logs
+def test_voters_that_have_recovered_from_a_cut_log_elect_the_leader_of_a_new_log(small):
+    for node in small.nodes[1:]:
+        node.kill()
+        erase_sector(node, b"<100>")
+        node.restart()
+        assert "the log was cut there" in node.log()
+        eventually(lambda: is_ready(node), "it votes again")  # noqa: B023
+
+    first = small.nodes[0]
+    first.call("CONFIG", "SET", "shard-logs", "separate", "shards", LOGS + 1)
+    eventually(lambda: len(first.ask("QUORATE", "SHARDS")) == LOGS + 1 and first.status()["slots-to-move"] == 0, "the new log has its slots")
+    assert_whole(small)
 
 
 def test_all_nodes_are_damaged_in_different_places(small):

@@ -61,7 +61,7 @@ def test_a_learner_of_log_0_is_a_recovering_voter_in_the_log_of_its_group(six):
     shards = {row["shard"] for row in rows(node) if row["log"] == log}
     hosted = [n for n in range(100, 200) if node.ask("QUORATE", "SLOTS", "OF", f"k:{n}") in shards]
     restart_as_recovering_voter(node, b"<%d>" % hosted[0])
-    assert http(node, "/health/serving")[0] == 200
+    eventually(lambda: http(node, "/health/serving")[0] == 200, "only log 0 counts")
 
 
 @pytest.mark.extended

@@ -1,7 +1,7 @@
 //! The HTTP server and the endpoints of a node:
 //!
 //! - `/health/live`: 200 while the process is running, regardless of other nodes.
-//! - `/health/ready`: 200 while the node can serve linearizable reads and is not shutting down; otherwise 503 with the reason.
+//! - `/health/ready`: 200 while the node is ready, as `quorate_cluster` defines that; otherwise 503 with the reason.
 //!   With `?wait-for-indexes=SECONDS`, it also waits up to that long for the search indexes after a start.
 //! - `/health/leader`: 200 while the node is ready and leads shard 0; otherwise 503.
 //! - `/metrics`: Prometheus metrics in the OpenMetrics text format ([`crate::metrics`]).

@@ -1,7 +1,7 @@
 //! A node's readiness and its warnings for the operator (R108).
 //!
-//! A node is ready if it could serve a linearizable read now. An ordinary failover is too short to affect readiness. Tolerating longer
-//! outages is up to the caller, such as a load balancer's failure threshold.
+//! A node is ready if it could serve a linearizable read now, and is no recovering voter. An ordinary failover is too short to affect
+//! readiness. Tolerating longer outages is up to the caller, such as a load balancer's failure threshold.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -386,9 +386,10 @@ impl Cluster {
 
     /// Names a shard in which this node does not vote yet. A rolling restart stops the next node when this one is ready, and the remaining
     /// voters could then be too few to elect a leader.
-    fn pending_recovery(&self) -> Option<String> {
+    #[must_use]
+    pub fn pending_recovery(&self) -> Option<String> {
         let shard = self.groups().iter().find(|shard| shard.is_recovering_voter())?.shard().0;
-        Some(format!("the node does not vote in shard {shard} until it has caught up"))
+        Some(format!("the node is a recovering voter, and does not vote in shard {shard} yet"))
     }
 
     /// Notes the beginning or the end of building the search indexes after the start of this node.

@@ -301,7 +301,11 @@ impl Collector for NodeMetrics {
             standby.map_or(f64::NAN, |region| figure(region).map_or(f64::INFINITY, |n| n as f64))
         };
         let gauges = [
-            ("ready", "1 if this node can serve linearizable reads and is not shutting down", ready),
+            (
+                "ready",
+                "1 if this node can serve linearizable reads, and is neither shutting down nor a recovering voter",
+                ready,
+            ),
             (
                 "leader",
                 "1 if this node is the Raft leader of shard 0",

@@ -19,6 +19,7 @@ use std::cell::Cell;
 use std::io;
 use std::rc::Rc;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use anyhow::Context;
 use quorate_admin::auth::Authenticator;
@@ -29,7 +30,7 @@ use quorate_admin::traces;
 use quorate_backup::{Progress, Schedule};
 use quorate_cluster::config::Config;
 use quorate_cluster::{Cluster, Keep, StartArgs, role};
-use quorate_env::{Env, Instant, real};
+use quorate_env::{Env, Instant, clock, real};
 use quorate_keyspace::level;
 use quorate_replica::{Executor, Member, STACK_BYTES, Timing};
 use quorate_session::{Configured, OriginTransport, Process, ServeArgs, record_outages, serve};
@@ -51,6 +52,15 @@ use origin_client::HttpOriginClient;
 
 /// The name of the allocator, for INFO.
 const ALLOCATOR: &str = "mimalloc";
+
+/// Tells systemd that the node is ready, once it is no recovering voter. `systemctl restart` returns then, and a rolling restart goes on.
+async fn notify_when_voting(cluster: Cluster) {
+    const POLL_INTERVAL: Duration = Duration::from_millis(20);
+    while cluster.pending_recovery().is_some() {
+        clock::sleep(POLL_INTERVAL).await;
+    }
+    systemd::notify(systemd::READY);
+}
 
 /// Runs the node until a signal or a client stops it.
 pub(crate) fn run(args: NodeArgs, log_file: Option<LogFile>) -> anyhow::Result<()> {
@@ -205,7 +215,7 @@ async fn serve_node(
             resident_bytes();
             schedule.cluster.consensus().apply_progress().caught_up();
             report_kept_settings(&schedule.cluster, &schedule.config, keep);
-            systemd::notify(systemd::READY);
+            tokio::task::spawn_local(notify_when_voting(schedule.cluster.clone()));
             let sources = (schedule.progress.clone(), tally);
             tokio::task::spawn_local(board.publish(node.clone(), sources, resident_bytes));
 
