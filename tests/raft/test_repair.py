@@ -67,6 +67,11 @@ def compact(node):
     eventually(lambda: node.info("persistence")["rdb_bgsave_in_progress"] == "0", "no snapshot is being written")
 
 
+def add_log(node):
+    node.call("CONFIG", "SET", "shard-logs", "separate", "shards", LOGS + 1)
+    eventually(lambda: len(node.ask("QUORATE", "SHARDS")) == LOGS + 1 and node.status()["slots-to-move"] == 0, "the new log has its slots")
+
+
 def repairs(node):
     return int(node.info("stats")["quorate_repairs"])
 
@@ -148,9 +153,32 @@ def test_voters_that_have_recovered_from_a_cut_log_elect_the_leader_of_a_new_log
         assert "the log was cut there" in node.log()
         eventually(lambda: is_ready(node), "it votes again")  # noqa: B023
 
-    first = small.nodes[0]
-    first.call("CONFIG", "SET", "shard-logs", "separate", "shards", LOGS + 1)
-    eventually(lambda: len(first.ask("QUORATE", "SHARDS")) == LOGS + 1 and first.status()["slots-to-move"] == 0, "the new log has its slots")
+    add_log(small.nodes[0])
+    assert_whole(small)
+
+
+@pytest.mark.separate_logs
+@pytest.mark.parametrize(("took_part", "loss", "is_trusted"), [(False, "entries", True), (True, "entries", False), (False, "votes", False)])
+def test_a_log_without_entries_is_trusted_only_if_the_votes_prove_that_the_node_never_took_part(small, took_part, loss, is_trusted):
+    first, node = small.nodes[0], small.nodes[2]
+    if took_part:
+        add_log(first)
+        small.wait_caught_up()
+        node.kill()
+    else:
+        node.kill()
+        small.leader()
+        first.call("CONFIG", "SET", "shard-logs", "separate", "shards", LOGS + 1)
+        eventually(lambda: len(first.ask("QUORATE", "SHARDS")) == LOGS + 1, "the new log exists")
+    if loss == "entries":
+        erase_sector(node, b"<100>")
+    else:
+        (node.folder / "log/votes").unlink()
+    node.restart()
+    assert ("the log was cut there" in node.log()) == (loss == "entries")
+    eventually(lambda: is_ready(node) and len(node.ask("QUORATE", "SHARDS")) == LOGS + 1, "it votes in every log")
+    doubts = [line for line in node.log().splitlines() if "may lack acknowledged writes" in line]
+    assert any(f"shard={LOGS}" in line for line in doubts) != is_trusted, doubts
     assert_whole(small)
 
 

@@ -185,20 +185,22 @@ impl Shards {
         &self.opened()[self.of(key)]
     }
 
-    /// At the start of the node: waits until all shards have applied everything committed before the call.
-    pub async fn catch_up(&self, cluster: &Cluster) {
+    /// At the start of the node: waits until all shards are open and have applied everything committed before the call.
+    pub async fn catch_up(&self) {
         let first = &self.opened()[0];
         first.catch_up().await;
-        cluster.shards().created_at_start.get_or_init(|| {
-            first.with_keyspace(|k| {
-                k.metadata().keys().filter(|name| name.starts_with(INITIAL_VOTERS_PREFIX)).count()
-            })
-        });
-
-        while !self.is_newest(&self.slot_map()) {
+        while self.founders_of_next().is_some() || !self.is_newest(&self.slot_map()) {
             clock::sleep(POLL_INTERVAL).await;
         }
+        first.consensus().mark_shards_open();
+
         join_all(self.all()[1..].iter().map(Replica::catch_up)).await;
+    }
+
+    /// The initial membership of the first shard that is not open, if shard 0 has announced it.
+    fn founders_of_next(&self) -> Option<Vec<u8>> {
+        let name = format!("{INITIAL_VOTERS_PREFIX}{}", self.open.get());
+        self.opened()[0].with_keyspace(|k| k.metadata().get(&name).cloned())
     }
 
     /// Opens each shard that shard 0 announces, for as long as the node runs. Returns when one of them stops, with its result.
@@ -206,8 +208,7 @@ impl Shards {
         let (ended, mut why) = mpsc::unbounded_channel();
         loop {
             let number = self.open.get();
-            let name = format!("{INITIAL_VOTERS_PREFIX}{number}");
-            let Some(founders) = self.opened()[0].with_keyspace(|k| k.metadata().get(&name).cloned()) else {
+            let Some(founders) = self.founders_of_next() else {
                 tokio::select! {
                     biased;
                     Some(why) = why.recv() => return why,

@@ -17,8 +17,8 @@ pub(crate) mod replica_placement;
 mod table;
 
 use std::io;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, OnceLock};
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -50,16 +50,14 @@ pub(crate) struct RaftGroups {
     open: Mutex<Vec<Consensus>>,
     /// How many of these shards exist according to the applied log of shard 0.
     created: AtomicUsize,
-    /// How many existed when shard 0 had caught up after the start. No earlier run of this node has opened a further one.
-    created_at_start: OnceLock<usize>,
     /// When this node last proposed the initial members of a new shard, and how many shards were open then.
     last_proposed: Mutex<Option<(Instant, usize)>>,
 }
 
 impl Default for RaftGroups {
     fn default() -> Self {
-        let (open, created, created_at_start, last_proposed) = Default::default();
-        Self { change_permits: Semaphore::new(CHANGES_MAX), open, created, created_at_start, last_proposed }
+        let (open, created, last_proposed) = Default::default();
+        Self { change_permits: Semaphore::new(CHANGES_MAX), open, created, last_proposed }
     }
 }
 
@@ -181,11 +179,7 @@ impl Cluster {
             let first = self.consensus();
             let identity = first.identity();
             let dir = identity.dir().join("shards").join(number.to_string()).join("snapshots");
-            let is_announced_in_this_run =
-                self.shards().created_at_start.get().is_some_and(|created| number as usize > *created);
-            let (consensus, feed) = first
-                .start_shard(ShardId(number), dir, founders, is_announced_in_this_run, self.handler())
-                .await?;
+            let (consensus, feed) = first.start_shard(ShardId(number), dir, founders, self.handler()).await?;
             self.shards().open.lock().expect("not poisoned").push(consensus.clone());
             tokio::spawn(maintain_shard(self.clone(), consensus.clone()).instrument(consensus.span()));
             Ok((consensus, feed))

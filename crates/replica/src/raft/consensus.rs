@@ -8,20 +8,21 @@
 //! | `startup` | starts openraft and the RPC server for a shard |
 //! | `tasks` | background tasks that enable elections and follow changes of leader and membership |
 //! | `proposer` | proposes batches on the leader, and raises the cluster version |
+//! | `recovering` | decides when the shared log is trusted again |
 //! | `view` | the Raft state of a shard, as this node sees it |
 //! | `membership` | membership changes and leadership transfer |
 //! | `requests` | requests to other nodes: read index, status, joining and administration |
 
 mod membership;
 mod proposer;
+mod recovering;
 mod requests;
 mod startup;
 mod tasks;
 mod view;
 
-use std::collections::BTreeSet;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
@@ -52,6 +53,8 @@ use crate::transport::messages::{LogDoubts, Probe, SnapshotPhase};
 use crate::transport::{ClusterSubscribers, Keyring, Peers, Publisher, Shutdown};
 use crate::types::NodeId;
 
+use recovering::RecoveringShards;
+
 pub(crate) use proposer::Proposer;
 pub(crate) use view::matched;
 
@@ -75,8 +78,13 @@ struct NodeShared {
     limiter: Arc<ConnectionLimiter>,
     disk_space: Arc<LocalDiskSpace>,
     shards: ShardServers,
-    /// The shards that are still recovering. The log is marked as trusted when there are none (R49).
-    recovering: Arc<Mutex<BTreeSet<ShardId>>>,
+    recovering: Arc<Mutex<RecoveringShards>>,
+}
+
+impl NodeShared {
+    fn recovering(&self) -> MutexGuard<'_, RecoveringShards> {
+        self.recovering.lock().expect("not poisoned")
+    }
 }
 
 /// A handle to the Raft side of one shard. It is cheap to clone and usable from any thread.
@@ -222,9 +230,16 @@ impl Consensus {
 
     /// Records that this shard has recovered. Once all shards have, the shared log is marked as trusted (R49).
     pub(crate) fn mark_recovered(&self) {
-        let mut recovering = self.node_shared.recovering.lock().expect("not poisoned");
-        recovering.remove(&self.identity.shard());
-        if recovering.is_empty() {
+        let mut recovering = self.node_shared.recovering();
+        if recovering.remove(self.shard()) {
+            self.log.clear_suspicion(Box::new(|_| ()));
+        }
+    }
+
+    /// Records that shard 0 has caught up after the start, and that all shards that it announces are open.
+    pub fn mark_shards_open(&self) {
+        let mut recovering = self.node_shared.recovering();
+        if recovering.mark_complete() {
             self.log.clear_suspicion(Box::new(|_| ()));
         }
     }

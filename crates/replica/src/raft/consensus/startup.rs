@@ -13,7 +13,7 @@ use quorate_log::{Log, ShardId};
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
-use super::{ClusterHandler, Consensus, NodeShared, Proposer};
+use super::{ClusterHandler, Consensus, NodeShared, Proposer, RecoveringShards};
 use crate::clock::Clock;
 use crate::codec::decode_vote;
 use crate::discard::DiscardOrder;
@@ -103,7 +103,7 @@ impl Consensus {
             let node_shared = NodeShared { promises_end, progress, discard_orders, ..NodeShared::default() };
             if !doubts.is_trusted() {
                 // The other shards are opened later, and start as recovering too.
-                node_shared.recovering.lock().expect("not poisoned").extend(log.shards());
+                *node_shared.recovering() = RecoveringShards::of_suspect_log(log.shards());
             }
             let keyring = Keyring::open(&env, &identity, secret);
             let begin = ShardArgs {
@@ -125,22 +125,20 @@ impl Consensus {
     }
 
     /// Starts Raft for another shard, with snapshots in `dir`. `founders` is the shard's encoded initial membership.
-    /// `is_announced_in_this_run` means that no earlier run of this node can have opened the shard.
     pub fn start_shard<'a>(
         &'a self,
         shard: ShardId,
         dir: PathBuf,
         founders: &'a [u8],
-        is_announced_in_this_run: bool,
         handler: Arc<dyn ClusterHandler>,
     ) -> BoxFuture<'a, io::Result<(Self, ReplicaFeed)>> {
         Box::pin(async move {
-            // A repair that cut the log may have removed every trace of a shard, but only of one that existed then.
-            let may_have_been_cut = self.doubts.discarded && !is_announced_in_this_run;
+            // A replica stores a vote before it acknowledges an entry, and votes survive the loss of entries.
+            let may_have_lost_vote = self.doubts.vote && self.node_shared.recovering().may_lack_shards();
             let is_new = self.bootstrap_log(shard, founders).await?
                 && self.log.vote(shard).is_none()
-                && !may_have_been_cut
-                && !self.node_shared.recovering.lock().expect("not poisoned").contains(&shard);
+                && !may_have_lost_vote
+                && !self.node_shared.recovering().contains(shard);
             let doubts = if is_new { LogDoubts::default() } else { self.doubts };
             let node_shared = NodeShared {
                 clock: Some(self.clock.clone()),
@@ -247,7 +245,7 @@ impl Consensus {
         let votes_from = if has_voted { silence_end } else { Instant::now() };
         let trust = Arc::new(LogTrust::new(doubts));
         if !doubts.is_trusted() {
-            node_shared.recovering.lock().expect("not poisoned").insert(shard);
+            node_shared.recovering().insert(shard);
         }
         let config = Arc::new(raft_config(&timing).map_err(io::Error::other)?);
         let raft = Raft::new(identity.node_id(), config, network, storage, machine);
