@@ -158,27 +158,23 @@ def test_voters_that_have_recovered_from_a_cut_log_elect_the_leader_of_a_new_log
 
 
 @pytest.mark.separate_logs
-@pytest.mark.parametrize(("took_part", "loss", "is_trusted"), [(False, "entries", True), (True, "entries", False), (False, "votes", False)])
-def test_a_log_without_entries_is_trusted_only_if_the_votes_prove_that_the_node_never_took_part(small, took_part, loss, is_trusted):
+@pytest.mark.parametrize("loss", ["entries", "watermark", "votes"])
+def test_a_log_that_a_node_has_no_trace_of_is_trusted_only_if_no_entries_may_be_lost(small, loss):
+    """The node cannot know whether its data directory is an older copy, from before it took part in that log."""
     first, node = small.nodes[0], small.nodes[2]
-    if took_part:
-        add_log(first)
-        small.wait_caught_up()
-        node.kill()
-    else:
-        node.kill()
-        small.leader()
-        first.call("CONFIG", "SET", "shard-logs", "separate", "shards", LOGS + 1)
-        eventually(lambda: len(first.ask("QUORATE", "SHARDS")) == LOGS + 1, "the new log exists")
+    node.kill()
+    small.leader()
+    first.call("CONFIG", "SET", "shard-logs", "separate", "shards", LOGS + 1)
+    eventually(lambda: len(first.ask("QUORATE", "SHARDS")) == LOGS + 1, "the new log exists")
     if loss == "entries":
         erase_sector(node, b"<100>")
     else:
-        (node.folder / "log/votes").unlink()
+        (node.folder / "log" / loss).unlink()
     node.restart()
     assert ("the log was cut there" in node.log()) == (loss == "entries")
     eventually(lambda: is_ready(node) and len(node.ask("QUORATE", "SHARDS")) == LOGS + 1, "it votes in every log")
     doubts = [line for line in node.log().splitlines() if "may lack acknowledged writes" in line]
-    assert any(f"shard={LOGS}" in line for line in doubts) != is_trusted, doubts
+    assert any(f"shard={LOGS}" in line for line in doubts) == (loss != "votes"), doubts
     assert_whole(small)
 
 

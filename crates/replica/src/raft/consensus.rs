@@ -228,7 +228,7 @@ impl Consensus {
         });
     }
 
-    /// Records that this shard has recovered. Once all shards have, the shared log is marked as trusted (R49).
+    /// Records that this shard has recovered. Once all shards are open and have recovered, the shared log is marked as trusted (R49).
     pub(crate) fn mark_recovered(&self) {
         let mut recovering = self.node_shared.recovering();
         if recovering.remove(self.shard()) {

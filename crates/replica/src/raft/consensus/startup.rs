@@ -13,7 +13,8 @@ use quorate_log::{Log, ShardId};
 use tokio::sync::mpsc;
 use tracing::Instrument;
 
-use super::{ClusterHandler, Consensus, NodeShared, Proposer, RecoveringShards};
+use super::recovering::{RecoveringShards, doubts_without_vote};
+use super::{ClusterHandler, Consensus, NodeShared, Proposer};
 use crate::clock::Clock;
 use crate::codec::decode_vote;
 use crate::discard::DiscardOrder;
@@ -102,8 +103,7 @@ impl Consensus {
             let progress = Arc::new(ApplyProgress::open(&env, &identity));
             let node_shared = NodeShared { promises_end, progress, discard_orders, ..NodeShared::default() };
             if !doubts.is_trusted() {
-                // The other shards are opened later, and start as recovering too.
-                *node_shared.recovering() = RecoveringShards::of_suspect_log(log.shards());
+                *node_shared.recovering() = RecoveringShards::of_suspect_log(doubts, log.shards());
             }
             let keyring = Keyring::open(&env, &identity, secret);
             let begin = ShardArgs {
@@ -133,13 +133,14 @@ impl Consensus {
         handler: Arc<dyn ClusterHandler>,
     ) -> BoxFuture<'a, io::Result<(Self, ReplicaFeed)>> {
         Box::pin(async move {
-            // A replica stores a vote before it acknowledges an entry, and votes survive the loss of entries.
-            let may_have_lost_vote = self.doubts.vote && self.node_shared.recovering().may_lack_shards();
-            let is_new = self.bootstrap_log(shard, founders).await?
-                && self.log.vote(shard).is_none()
-                && !may_have_lost_vote
-                && !self.node_shared.recovering().contains(shard);
-            let doubts = if is_new { LogDoubts::default() } else { self.doubts };
+            let was_empty = self.bootstrap_log(shard, founders).await?;
+            let has_vote = self.log.vote(shard).is_some();
+            let is_new = was_empty && !has_vote && !self.node_shared.recovering().includes(shard);
+            let doubts = match (is_new, has_vote) {
+                (true, _) => LogDoubts::default(),
+                (false, true) => self.doubts,
+                (false, false) => doubts_without_vote(self.doubts),
+            };
             let node_shared = NodeShared {
                 clock: Some(self.clock.clone()),
                 peers: Some(self.peers.clone()),
