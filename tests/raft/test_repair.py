@@ -159,7 +159,7 @@ def test_voters_that_have_recovered_from_a_cut_log_elect_the_leader_of_a_new_log
 
 @pytest.mark.separate_logs
 @pytest.mark.parametrize("loss", ["entries", "watermark", "votes"])
-def test_a_log_that_a_node_has_no_trace_of_is_trusted_only_if_no_entries_may_be_lost(small, loss):
+def test_a_node_with_a_suspect_log_recovers_also_in_a_log_that_it_has_no_trace_of(small, loss):
     """The node cannot know whether its data directory is an older copy, from before it took part in that log."""
     first, node = small.nodes[0], small.nodes[2]
     node.kill()
@@ -174,7 +174,7 @@ def test_a_log_that_a_node_has_no_trace_of_is_trusted_only_if_no_entries_may_be_
     assert ("the log was cut there" in node.log()) == (loss == "entries")
     eventually(lambda: is_ready(node) and len(node.ask("QUORATE", "SHARDS")) == LOGS + 1, "it votes in every log")
     doubts = [line for line in node.log().splitlines() if "may lack acknowledged writes" in line]
-    assert any(f"shard={LOGS}" in line for line in doubts) == (loss != "votes"), doubts
+    assert any(f"shard={LOGS}" in line for line in doubts), doubts
     assert_whole(small)
 
 

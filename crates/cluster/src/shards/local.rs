@@ -185,7 +185,8 @@ impl Shards {
         &self.opened()[self.of(key)]
     }
 
-    /// At the start of the node: waits until all shards are open and have applied everything committed before the call.
+    /// At the start of the node: waits until all announced shards are open, and those in the slot map have applied everything committed
+    /// before the call.
     pub async fn catch_up(&self) {
         let first = &self.opened()[0];
         first.catch_up().await;

@@ -52,7 +52,8 @@
 //! # Logs that a repair has cut
 //!
 //! A repair may cut a damaged log anywhere, so such a log says nothing about committed entries or memberships. There is no floor while
-//! those logs are a majority: every other majority has a voter for which the arguments above hold (R141).
+//! those logs are a majority: every other majority has a voter for which the arguments above hold (R141). A replica that has never
+//! voted in a shard does not count as cut there (`consensus/recovering.rs`).
 //!
 //! # Lost votes
 //!

@@ -15,10 +15,9 @@ pub(super) struct RecoveringShards {
 }
 
 impl RecoveringShards {
-    /// The state of a node that starts with `doubts` about its log, which has entries of `shards`.
-    pub(super) fn of_suspect_log(doubts: LogDoubts, shards: Vec<ShardId>) -> Self {
-        let may_lack_shards = doubts.torn || doubts.unsynced || doubts.discarded;
-        Self { known: shards.into_iter().collect(), may_lack_shards }
+    /// The state of a node that starts with any doubt about its log, which has entries of `shards`.
+    pub(super) fn of_suspect_log(shards: Vec<ShardId>) -> Self {
+        Self { known: shards.into_iter().collect(), may_lack_shards: true }
     }
 
     /// Whether a shard that is opened now must recover, even if it has neither entries nor a vote. Their absence proves nothing in an
@@ -45,16 +44,17 @@ impl RecoveringShards {
     }
 }
 
-/// The doubts of a recovering shard that has no stored vote, given those of the node's log.
+/// The doubts of a recovering shard that has no stored vote, given those of the node's log. `was_empty`: it had no entry either.
 ///
-/// A cut keeps the votes, so it has taken no acknowledged entry from such a shard. The shard must not count as cut: a new log would elect
-/// no leader while most of its voters recover from cuts (R141).
-pub(super) fn doubts_without_vote(doubts: LogDoubts) -> LogDoubts {
-    if doubts.discarded && !doubts.vote {
-        LogDoubts { discarded: false, torn: true, ..doubts }
-    } else {
-        doubts
+/// Such a shard is usually new, and must not inherit the doubts that could make it wait for ever. It may only lack entries.
+pub(super) fn doubts_without_vote(doubts: LogDoubts, was_empty: bool) -> LogDoubts {
+    // The first entry is durable before any vote, and only a cut removes it. A lost vote would need responses from all founders.
+    let may_have_voted = doubts.vote && (doubts.discarded || !was_empty);
+    if may_have_voted || doubts.is_trusted() {
+        return doubts;
     }
+    // A replica votes before it acknowledges, so no cut has taken what it acknowledged. A cut majority would elect no leader (R141).
+    LogDoubts { torn: true, vote: false, discarded: false, ..doubts }
 }
 
 #[cfg(test)]
@@ -65,15 +65,28 @@ mod tests {
         LogDoubts { torn: false, unsynced: false, vote: false, discarded: true, distrusted: false };
 
     #[test]
-    fn a_shard_without_a_vote_recovers_but_counts_as_cut_only_if_the_votes_are_lost() {
-        let doubts = doubts_without_vote(CUT);
-        assert!(!doubts.is_trusted() && !doubts.discarded);
-        assert!(doubts_without_vote(LogDoubts { vote: true, ..CUT }).discarded);
+    fn a_shard_without_a_vote_inherits_all_doubts_only_if_it_may_have_voted() {
+        let none = LogDoubts::default();
+        let (torn, vote_lost, both) = (
+            LogDoubts { torn: true, ..none },
+            LogDoubts { vote: true, ..none },
+            LogDoubts { vote: true, ..CUT },
+        );
+        for (doubts, was_empty, expected) in [
+            (none, false, none),
+            (CUT, true, torn),
+            (CUT, false, torn),
+            (vote_lost, true, torn),
+            (vote_lost, false, vote_lost),
+            (both, true, both),
+        ] {
+            assert_eq!(doubts_without_vote(doubts, was_empty), expected, "{doubts:?}, {was_empty}");
+        }
     }
 
     #[test]
     fn a_shard_that_has_lost_all_entries_keeps_the_log_suspect() {
-        let mut recovering = RecoveringShards::of_suspect_log(CUT, vec![ShardId(0)]);
+        let mut recovering = RecoveringShards::of_suspect_log(vec![ShardId(0)]);
         assert!(!recovering.remove(ShardId(0)));
         recovering.insert(ShardId(1));
         assert!(!recovering.mark_complete());
@@ -82,7 +95,7 @@ mod tests {
 
     #[test]
     fn the_log_is_trusted_once_no_further_shard_turns_up() {
-        let mut recovering = RecoveringShards::of_suspect_log(CUT, vec![ShardId(0)]);
+        let mut recovering = RecoveringShards::of_suspect_log(vec![ShardId(0)]);
         assert!(!recovering.remove(ShardId(0)));
         assert!(recovering.mark_complete());
     }

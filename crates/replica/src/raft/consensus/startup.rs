@@ -103,7 +103,7 @@ impl Consensus {
             let progress = Arc::new(ApplyProgress::open(&env, &identity));
             let node_shared = NodeShared { promises_end, progress, discard_orders, ..NodeShared::default() };
             if !doubts.is_trusted() {
-                *node_shared.recovering() = RecoveringShards::of_suspect_log(doubts, log.shards());
+                *node_shared.recovering() = RecoveringShards::of_suspect_log(log.shards());
             }
             let keyring = Keyring::open(&env, &identity, secret);
             let begin = ShardArgs {
@@ -139,7 +139,7 @@ impl Consensus {
             let doubts = match (is_new, has_vote) {
                 (true, _) => LogDoubts::default(),
                 (false, true) => self.doubts,
-                (false, false) => doubts_without_vote(self.doubts),
+                (false, false) => doubts_without_vote(self.doubts, was_empty),
             };
             let node_shared = NodeShared {
                 clock: Some(self.clock.clone()),
