@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 from cluster import PATIENCE, binary, eventually
-from resp_client import as_map
+from test_groups import groups, wait_groups
 
 KEYS = 150
 SETTINGS = ["segment-size=1mb", "log-keep-size=0", "scrub-rate=1gb", "shards=1"]
@@ -96,14 +96,16 @@ def test_a_witness_writes_its_files_again(make_cluster):
 @pytest.mark.extended
 def test_a_non_hosting_node_writes_its_snapshot_again(make_cluster):
     cluster = make_cluster(["shards=2", "shard-placement=spread", "shard-groups=2"]).start(6)
+    # Until the replicas have stopped moving, a leader's snapshot could replace the file first.
+    wait_groups(cluster.nodes[0], 2)
+    node = next(node for node in cluster.nodes if node.number not in groups(cluster.nodes[0])[1])
 
-    def without_data():
-        rows = map(as_map, cluster.nodes[0].call("QUORATE", "SHARDS"))
-        found = ((node, row["log"]) for row in rows for node in cluster.nodes if row["log"] and node.number not in row["nodes"])
-        return next(((node, path) for node, log in found for path in node.folder.glob(f"shards/{log}/snapshots/*.snap")), None)
+    def has_dropped_the_data():
+        changes = [line for line in node.log().splitlines() if "non_hosting: this node" in line and line.endswith("shard=1")]
+        return changes and "does not host" in changes[-1]
 
-    eventually(lambda: cluster.nodes[0].status()["slots-to-move"] == 0, "the shards are placed")
-    node, path = eventually(without_data, "a node does not host a shard")
+    eventually(has_dropped_the_data, "the node does not host log 1")
+    path = max(node.folder.glob("shards/1/snapshots/*.snap"))
     path.unlink()
     wait_replaced(node, path)
     assert list(path.parent.glob("*.snap"))
