@@ -151,7 +151,8 @@ await scenario("QUIT waits for the commands before it", async (db) => {
 
 await scenario("waiting commands fail when ioredis gives up", async (db, relay) => {
     relay.losing.push(":1\r\n");
-    const outcomes = await Promise.allSettled(upTo(600).map(() => db.incr("hits")));
+    // The node may execute these after the FLUSHALL of the next scenario, so they have a key of their own.
+    const outcomes = await Promise.allSettled(upTo(600).map(() => db.incr("abandoned")));
     assert.deepEqual([...new Set(outcomes.map(({ reason }) => reason?.message))], ["Connection is closed."]);
 }, { retryStrategy: null });
 
