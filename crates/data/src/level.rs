@@ -130,6 +130,8 @@ pub struct Behaviour {
     /// A change of a stream retries only one of the equal group readers that find nothing, and ACL SETUSER checks the cache leases only
     /// if its user has any.
     pub skips_unaffected_state: bool,
+    /// The leader of a log executes the commands of other nodes' transactions on its large values, and validates their reads without locks.
+    pub answers_remote_calls: bool,
 }
 
 impl Behaviour {
@@ -194,6 +196,7 @@ impl Behaviour {
             charges_commands: level >= 9,
             bounds_bookkeeping: level >= 9,
             skips_unaffected_state: level >= 9,
+            answers_remote_calls: level >= 9,
         }
     }
 }

@@ -434,6 +434,20 @@ ExpiryInvalidatedLate,
     ForwardedReadSkipsReadIndex,
     /// The leader executes the read of a non-hosting node although its key is locked or has moved (R135).
     ForwardedReadIgnoresLock,
+    /// A command on a remote key does not see what earlier commands of its transaction have written to it.
+    RemoteCallForgetsWrites,
+    /// The same, after a command on several logs that has run on excerpts.
+    ExcerptWritesForgotten,
+    /// A transaction commits although its token for a remote queue is invalid (R63).
+    RemoteClaimUnchecked,
+    /// A read without locks does not check that its keys on other nodes are unchanged.
+    RemoteReadUnchecked,
+    /// The leader checks the keys of such a read without a read index (R135).
+    RemoteCheckSkipsReadIndex,
+    /// In the fast path of one of several logs, a command overtakes an earlier one that has met a lock (R40).
+    RunIsNotTied,
+    /// The fast path of one of several logs reads a key although it is locked or has moved (R41).
+    RunIgnoresLock,
     /// The next run of a pipeline over several logs starts before the previous one is acknowledged (R130).
     PipelineRunsOverlap,
     /// A pipeline over several logs continues after one of its commands has failed for lack of a quorum (R131).

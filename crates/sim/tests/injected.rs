@@ -31,6 +31,7 @@ mod patterns;
 mod proxies;
 mod region_repair;
 mod regions;
+mod remote_keys;
 mod repair;
 mod runbooks;
 mod scale_out;
@@ -210,6 +211,11 @@ subjects! {
     };
     non_hosting: non_hosting::SCENARIOS, |bug| {
         if bug == Bug::NonHostingGetsNoEvents { Promise::Messages } else { Promise::Heals }
+    };
+    remote_keys: remote_keys::SCENARIOS, |bug| match bug {
+        Bug::RemoteClaimUnchecked => Promise::Claims,
+        Bug::RunIsNotTied => Promise::ProgramOrder,
+        _ => Promise::Linearizable,
     };
     witnesses: witnesses::SCENARIOS, |_| Promise::Heals;
     lost_group: lost_group::SCENARIOS, |_| Promise::Heals;

@@ -26,7 +26,7 @@ type WaitKey = (usize, Vec<u8>, BlockedOn);
 
 /// The result of [`may_serve`](quorate_keyspace::Keyspace::may_serve): `Some` if the key is worth a try, with a number that changes with
 /// the key.
-type ReadyMark = Option<u64>;
+pub(crate) type ReadyMark = Option<u64>;
 
 /// The clients blocked on one key, in arrival order, each with the key's mark at its last unsuccessful try.
 type WaitQueue = BTreeMap<u64, (Rc<Wakeup>, ReadyMark)>;
@@ -158,14 +158,27 @@ impl BlockedClient {
         }
     }
 
+    /// The last known mark of each key, in case that it is in a shard that this node does not host.
+    pub(crate) fn remote_marks(&self) -> Vec<ReadyMark> {
+        let marks = self.node.txn_state.blocked_clients.remote_marks.borrow();
+        self.wait_keys.iter().map(|wait_key| marks.get(wait_key).copied().flatten()).collect()
+    }
+
     /// Joins the wait queues after an unsuccessful try. The keys must still be locked or unchanged, so that no later write is missed (R38).
-    pub(crate) fn enqueue(&self) {
+    ///
+    /// Keys in non-hosted shards may change after a try without locks. Such a try passes their marks from before it.
+    pub(crate) fn enqueue(&self, marks_before: Option<&[ReadyMark]>) {
         let blocked_clients = &self.node.txn_state.blocked_clients;
-        for wait_key in &self.wait_keys {
+        for (at, wait_key) in self.wait_keys.iter().enumerate() {
             if consumes(wait_key) {
                 blocked_clients.remote_marks.borrow_mut().remove(wait_key);
             }
-            let entry = (self.wakeup.clone(), mark(&self.node, wait_key));
+            let seen = match marks_before.filter(|_| self.node.shards.with_key(&wait_key.1).is_non_hosting())
+            {
+                Some(marks) => marks.get(at).copied().flatten(),
+                None => mark(&self.node, wait_key),
+            };
+            let entry = (self.wakeup.clone(), seen);
             blocked_clients
                 .queues
                 .borrow_mut()

@@ -29,6 +29,7 @@ const BACKOFF_US: (u64, u64) = (200, 5_000);
 pub(crate) async fn run(mut request: Rc<Request>) {
     let mut blocked_client = None;
     loop {
+        let mut marks_before = blocked_client.as_ref().map(BlockedClient::remote_marks).or(Some(Vec::new()));
         let waits = match if read::is_blocking_read(&request) {
             read::run(&request).await
         } else {
@@ -36,7 +37,10 @@ pub(crate) async fn run(mut request: Rc<Request>) {
         } {
             ReadResult::Replied => None,
             ReadResult::Blocks(waits) => Some(waits),
-            ReadResult::NeedsLocks => run_with_retries(&request, blocked_client.as_ref()).await,
+            ReadResult::NeedsLocks => {
+                marks_before = None;
+                run_with_retries(&request, blocked_client.as_ref()).await
+            }
         };
         let Some(waits) = waits else { return };
         let db;
@@ -47,7 +51,7 @@ pub(crate) async fn run(mut request: Rc<Request>) {
         if is_injected(Bug::WakeUpLost) {
             clock::sleep(Duration::from_millis(20)).await;
         }
-        blocked_client.enqueue();
+        blocked_client.enqueue(marks_before.as_deref());
         request.client.postpone();
         if let Some(release) = blocked_client.wait().await {
             return end_wait(&request, release);
@@ -148,12 +152,12 @@ async fn attempt(
 ) -> Result<Option<BlockedCommand>, TxnError> {
     let node = &request.node;
     let (mut new, mut round) = (Vec::from_iter(needs.keys.iter().cloned()), 0);
+    let (mut remote_reads, seed) = (RemoteReads::default(), node.random());
     let (replies, ran, time_ms) = loop {
         if round >= ROUNDS_MAX || needs.keys.len() > KEYS_MAX {
             needs.all = needs.all.max(Some(AllKeys::Locked));
         }
-        // Keys in non-hosted shards are discovered one round at a time, so load everything instead.
-        if round >= 2 * ROUNDS_MAX {
+        if needs.all.is_some() && remote_reads.are_all_keys_worth_fetching(node) {
             needs.all = Some(AllKeys::Loaded);
         }
         // Pushes that were held back behind a discarded reply must precede the next reply (R42).
@@ -170,23 +174,10 @@ async fn attempt(
             needs.shards.insert(0);
             continue;
         }
-        let (remote_reads, shards) =
-            (RemoteReads::fetch(request, &txn.shards, &needs.keys, needs.all).await?, txn.shards.clone());
-        let mut input =
-            RunInput { keys: std::mem::take(&mut needs.keys), all: needs.all, base, time_ms, remote_reads };
-        let (outcome, input) = request
-            .on_executor(move |request| {
-                (
-                    input
-                        .remote_reads
-                        .check(&request.node, shards)
-                        .map(|()| run_in_workspace(request, &mut input)),
-                    input,
-                )
-            })
-            .await;
-        needs.keys = input.keys;
-        let (replies, ran) = outcome?;
+        remote_reads.fetch(request, &txn.shards, (&needs.keys, needs.all), time_ms).await?;
+        let input = RunInput { keys: needs.keys.clone(), all: needs.all, base, time_ms, seed, remote_reads };
+        let (replies, ran, input) = request.run_to_end(input, txn.shards.clone(), run_in_workspace).await?;
+        (needs.keys, remote_reads) = (input.keys, input.remote_reads);
         if ran.is_too_large {
             return Err(TxnError::Failed(WRITES_TOO_LARGE));
         }
@@ -209,10 +200,8 @@ async fn attempt(
             let _late = request.with_timeout(commits).await;
         }
     }
-    match ran.blocked {
-        None if replies.is_large() => request.on_executor(move |request| request.deliver(&replies)).await,
-        None => request.deliver(&replies),
-        Some(_) => {}
+    if ran.blocked.is_none() {
+        request.deliver_any_size(replies).await;
     }
     Ok(ran.blocked)
 }

@@ -26,7 +26,8 @@
 //! | `lock_queue` | queues the transactions of one node that contend for the same keys |
 //! | `resolve_locks` | resolves the locks of failed gateway nodes; runs the cross-shard commands of jobs |
 //! | [`read`] | optimistic reads that take no locks, WATCH, and the read barrier |
-//! | [`remote_read`] | fetches keys from shards that this node does not host |
+//! | `spread_read` | the same reads of shards that this node does not host |
+//! | [`remote_read`] | fetches small values from such shards, and has their leaders execute the commands on large ones |
 //! | `blocking` | blocking commands on keys of several shards |
 //! | `load_keys` | stores the keys of a restore in a running cluster |
 //! | `consistent_cut` | a view of all shards at one instant |
@@ -42,6 +43,7 @@ pub mod remote_read;
 pub(crate) mod request;
 pub(crate) mod resolve_locks;
 mod shared_locks;
+mod spread_read;
 pub mod two_phase_commit;
 
 use std::rc::Rc;
@@ -73,6 +75,12 @@ pub fn spawn_tasks(node: &Rc<Gateway>) {
 pub fn execute_batch(node: Rc<Gateway>, client: Rc<dyn Client>, commands: BatchBuilder, are_reads: bool) {
     let request = Request::new(node, client, commands.finish_alone(), Vec::new());
     spawn_local(run(request, are_reads));
+}
+
+/// Tries once to execute a batch of reads without locks. Returns false if the client has no reply.
+pub async fn try_reads(node: Rc<Gateway>, client: Rc<dyn Client>, commands: BatchBuilder) -> bool {
+    let request = Request::new(node, client, commands.finish_alone(), Vec::new());
+    matches!(read::run_up_to(&request, 1).await, read::ReadResult::Replied)
 }
 
 async fn run(request: Rc<Request>, only_reads: bool) {

@@ -2,6 +2,7 @@
 //!
 //! A read records the version of each key, passes a read barrier on every shard involved, and checks the versions again. If none has
 //! changed, all the values coexisted at one instant between request and reply, so the read is linearizable.
+//! [`spread_read`] does the same with shards that this node does not host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -12,11 +13,13 @@ use quorate_env::{Instant, clock};
 use quorate_keyspace::acl::NODE_USER;
 use quorate_keyspace::batch::Watch;
 use quorate_keyspace::command::{Command, Props, lookup, resolve};
-use quorate_keyspace::{BlockedCommand, CommandError, Element, Keyspace, ShardSet};
+use quorate_keyspace::{BlockedCommand, CommandError, Element, KeyVersion, Keyspace, ShardSet};
 use quorate_replica::{Failure, Replica, WatchToken};
 
 use crate::gateway::Gateway;
+use crate::remote_read::answers_calls;
 use crate::request::{Request, RunInput};
+use crate::spread_read;
 use crate::two_phase_commit::error_of;
 
 /// Optimistic attempts before a read falls back to locking.
@@ -26,42 +29,43 @@ const VERSIONS_MAX: usize = 32 << 10;
 /// How often to check whether a lock has been released.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
+/// A key that a read needs, with its database.
+pub(crate) type ReadKey = (usize, Rc<[u8]>);
+
 /// The state of a key before the read barrier.
-struct KeyVersion {
-    db: usize,
-    key: Rc<[u8]>,
+struct SeenKey {
     shard: usize,
-    /// The version of the key's shard.
-    version: u64,
-    existed: bool,
+    version: KeyVersion,
 }
 
-impl KeyVersion {
-    fn now(node: &Gateway, db: usize, key: Rc<[u8]>) -> Self {
-        let shard = node.shards.of(&key);
-        let (version, existed) = node.shards.opened()[shard].with_keyspace(|k| k.watch_token(db, &key, 0));
-        Self { db, key, shard, version, existed }
+impl SeenKey {
+    fn now(node: &Gateway, (db, key): &ReadKey) -> Self {
+        let shard = node.shards.of(key);
+        let (version, existed) = node.shards.opened()[shard].with_keyspace(|k| k.watch_token(*db, key, 0));
+        Self { shard, version: KeyVersion { db: *db, key: key.to_vec(), version, existed } }
     }
 
-    /// Whether the key is unchanged. Expiry is checked at `now_ms`, which may be ahead of the log's time.
     fn is_unchanged(&self, node: &Gateway, now_ms: u64) -> bool {
-        let Self { db, ref key, shard, version, existed } = *self;
-        node.shards.opened()[shard].with_keyspace(|k| {
-            // Version 0: the key was not in this shard, or was about to migrate.
-            version > 0
-                && !k.is_metadata_only()
-                && !k.is_key_locked(key)
-                && (k.version() == version || k.owns(key) && !k.watch_broken(db, key, version, existed))
-                && k.exists_at(db, key, now_ms) == existed
-                && !k.has_members_expiring_by(db, key, now_ms)
-        })
+        node.shards.opened()[self.shard].with_keyspace(|k| k.is_unchanged(&self.version, now_ms))
     }
+}
+
+/// The result of one attempt.
+pub(crate) enum Attempted {
+    Replied,
+    Blocks(BlockedCommand),
+    /// A key is locked or has changed.
+    Changed,
+    /// The read needs these keys too.
+    Lacks(Vec<Vec<u8>>),
+    /// No attempt can succeed.
+    NeedsLocks,
 }
 
 /// The result of an optimistic read.
 pub(crate) enum ReadResult {
     Replied,
-    /// A blocking read found nothing, and its keys are still unchanged.
+    /// A blocking read found nothing, and its hosted keys are still unchanged.
     Blocks(BlockedCommand),
     /// No reply was sent, typically because the keys are locked or keep changing. The caller must take locks.
     NeedsLocks,
@@ -79,15 +83,15 @@ pub(crate) fn is_blocking_read(request: &Request) -> bool {
 }
 
 /// Whether an element is a script or a transaction.
-fn is_compound(element: &Element<'_>) -> bool {
+pub(crate) fn is_compound(element: &Element<'_>) -> bool {
     match element {
         Element::Command { args, .. } => lookup(args[0]).is_some_and(Command::is_script),
         Element::Transaction { .. } => true,
     }
 }
 
-/// Whether a script or a transaction can run with the scripts of the shard `base`, and its watched keys are unchanged.
-fn runs_without_locks(node: &Gateway, base: usize, element: &Element<'_>) -> bool {
+/// Whether a script or a transaction can run with the scripts of the shard `base`, and its watched keys in hosted shards are unchanged.
+pub(crate) fn runs_without_locks(node: &Gateway, base: usize, element: &Element<'_>) -> bool {
     let shards = node.shards.opened();
     let only_reads_keys = |args: &[&[u8]]| {
         resolve(args).is_ok_and(|command| {
@@ -96,8 +100,9 @@ fn runs_without_locks(node: &Gateway, base: usize, element: &Element<'_>) -> boo
         })
     };
     let is_broken = |w: &Watch<'_>| {
-        shards[node.shards.of(w.key)]
-            .with_keyspace(|k| k.watch_broken(w.db, w.key, w.as_of_version, w.existed))
+        shards[node.shards.of(w.key)].with_keyspace(|k| {
+            !k.is_metadata_only() && k.watch_broken(w.db, w.key, w.as_of_version, w.existed)
+        })
     };
     element.lines().all(only_reads_keys)
         && !matches!(element, Element::Transaction { watches, .. } if watches.iter().any(is_broken))
@@ -105,6 +110,11 @@ fn runs_without_locks(node: &Gateway, base: usize, element: &Element<'_>) -> boo
 
 /// Tries to execute read-only commands, scripts or a transaction without locks.
 pub(crate) async fn run(request: &Rc<Request>) -> ReadResult {
+    run_up_to(request, ATTEMPTS).await
+}
+
+/// The same, with this many attempts.
+pub(crate) async fn run_up_to(request: &Rc<Request>, attempts: usize) -> ReadResult {
     let (node, mut keys) = (&request.node, Vec::new());
     for element in request.elements() {
         let dbs = match element {
@@ -123,37 +133,28 @@ pub(crate) async fn run(request: &Rc<Request>) -> ReadResult {
     if dbs.is_empty() {
         return ReadResult::NeedsLocks;
     }
-    for _ in 0..ATTEMPTS {
-        let slot_map = node.shards.slot_map();
-        let seen: Rc<[KeyVersion]> =
-            keys.iter().map(|(db, key)| KeyVersion::now(node, *db, Rc::clone(key))).collect();
-        let shards: BTreeSet<usize> = seen.iter().map(|seen| seen.shard).collect();
-        if shards.iter().any(|shard| node.shards.opened()[*shard].is_non_hosting()) {
-            return ReadResult::NeedsLocks;
-        }
-        if let Err(error) = request.with_timeout(read_barrier(node, shards.iter().copied())).await.flatten() {
-            request.fail(&error);
-            return ReadResult::Replied;
-        }
-        let before = seen.clone();
-        let answer = move |request: &Request| {
-            let node = &request.node;
-            let times =
-                shards.iter().map(|shard| node.shards.opened()[*shard].with_keyspace(Keyspace::time_ms));
-            let now_ms = times.fold(node.now_ms(), u64::max);
-            let is_still =
-                node.shards.is_newest(&slot_map) && seen.iter().all(|seen| seen.is_unchanged(node, now_ms));
-            if is_still { try_reply(request, &seen, now_ms) } else { Err(Vec::new()) }
+    for _ in 0..attempts {
+        let lacked =
+            || keys.iter().map(|(_, key)| node.shards.with_key(key)).filter(|shard| shard.is_non_hosting());
+        let attempted = match lacked().next() {
+            None => attempt(request, &keys).await,
+            // The replies of a tracking client must stay in order with its invalidations (R136).
+            Some(_) if request.client.is_tracking() || !lacked().all(answers_calls) => break,
+            Some(_) => spread_read::attempt(request, &keys).await,
         };
-        match request.on_executor(answer).await {
-            Ok(None) => return ReadResult::Replied,
-            // Entries may have been applied since the read left the executor (R38).
-            Ok(Some(waits)) if before.iter().all(|seen| seen.is_unchanged(node, node.now_ms())) => {
-                return ReadResult::Blocks(waits);
+        match attempted {
+            Err(error) => {
+                request.fail(&error);
+                return ReadResult::Replied;
             }
-            Ok(Some(_)) => {}
-            Err(missing) if dbs.len() > 1 && missing.len() * dbs.len() > VERSIONS_MAX => break,
-            Err(missing) => {
+            Ok(Attempted::Replied) => return ReadResult::Replied,
+            Ok(Attempted::Blocks(waits)) => return ReadResult::Blocks(waits),
+            Ok(Attempted::Changed) => {}
+            Ok(Attempted::NeedsLocks) => break,
+            Ok(Attempted::Lacks(missing)) if dbs.len() > 1 && missing.len() * dbs.len() > VERSIONS_MAX => {
+                break;
+            }
+            Ok(Attempted::Lacks(missing)) => {
                 keys.extend(missing.iter().flat_map(|key| dbs.iter().map(|db| (*db, key[..].into()))))
             }
         }
@@ -161,12 +162,33 @@ pub(crate) async fn run(request: &Rc<Request>) -> ReadResult {
     ReadResult::NeedsLocks
 }
 
-/// Replies from the current state of the shards, unless the command blocks. `Err` lists the keys that it needs in addition to `seen`.
-fn try_reply(
-    request: &Request,
-    seen: &[KeyVersion],
-    now_ms: u64,
-) -> Result<Option<BlockedCommand>, Vec<Vec<u8>>> {
+/// One attempt on hosted shards.
+async fn attempt(request: &Rc<Request>, keys: &[ReadKey]) -> Result<Attempted, CommandError> {
+    let (node, slot_map) = (&request.node, request.node.shards.slot_map());
+    let seen: Rc<[SeenKey]> = keys.iter().map(|key| SeenKey::now(node, key)).collect();
+    let shards: BTreeSet<usize> = seen.iter().map(|seen| seen.shard).collect();
+    request.with_timeout(read_barrier(node, shards.iter().copied())).await.flatten()?;
+
+    let before = seen.clone();
+    let answer = move |request: &Request| {
+        let node = &request.node;
+        let times = shards.iter().map(|shard| node.shards.opened()[*shard].with_keyspace(Keyspace::time_ms));
+        let now_ms = times.fold(node.now_ms(), u64::max);
+        let is_still =
+            node.shards.is_newest(&slot_map) && seen.iter().all(|seen| seen.is_unchanged(node, now_ms));
+        if is_still { try_reply(request, &seen, now_ms) } else { Attempted::Changed }
+    };
+    Ok(match request.on_executor(answer).await {
+        // Entries may have been applied since the read left the executor (R38).
+        Attempted::Blocks(_) if !before.iter().all(|seen| seen.is_unchanged(node, node.now_ms())) => {
+            Attempted::Changed
+        }
+        attempted => attempted,
+    })
+}
+
+/// Replies from the current state of the shards, unless the command blocks or needs more keys than `seen`.
+fn try_reply(request: &Request, seen: &[SeenKey], now_ms: u64) -> Attempted {
     let (node, slot_map) = (&request.node, request.node.shards.slot_map());
     let alone = |element| match (Element::shard_set(&element, &slot_map), element) {
         (ShardSet::One(shard), Element::Command { db, args, .. }) => Some((shard, db, args)),
@@ -177,7 +199,7 @@ fn try_reply(
         .filter(is_compound)
         .all(|element| runs_without_locks(node, seen[0].shard, &element))
     {
-        return Err(Vec::new());
+        return Attempted::NeedsLocks;
     }
     if !is_blocking_read(request)
         && !request.elements().any(|element| is_compound(&element))
@@ -187,25 +209,26 @@ fn try_reply(
         for (shard, db, args) in reads {
             node.shards.opened()[shard].read_now(&*request.client, db, &args, now_ms);
         }
-        return Ok(None);
+        return Attempted::Replied;
     }
-    let keys = seen.iter().map(|seen| seen.key.clone()).collect();
-    let (replies, ran) = request.run(&RunInput {
+    let keys = seen.iter().map(|seen| seen.version.key[..].into()).collect();
+    let (replies, ran) = request.run(&mut RunInput {
         keys,
         all: None,
         base: seen[0].shard,
         time_ms: now_ms,
+        seed: node.random(),
         remote_reads: Default::default(),
     });
     if !ran.is_complete() || !ran.steps.is_empty() {
         request.client.postpone();
-        return Err(ran.missing);
+        return if ran.missing.is_empty() { Attempted::NeedsLocks } else { Attempted::Lacks(ran.missing) };
     }
     match ran.blocked {
         Some(_) => request.client.postpone(),
         None => request.deliver(&replies),
     }
-    Ok(ran.blocked)
+    ran.blocked.map_or(Attempted::Replied, Attempted::Blocks)
 }
 
 /// The WATCH tokens of `keys`, each no older than this call. Without a leader a token may be stale, which EXEC detects.

@@ -17,6 +17,7 @@ use tokio::sync::Notify;
 
 use crate::gateway::Gateway;
 use crate::remote_read::RemoteReads;
+use crate::two_phase_commit::TxnError;
 
 /// Commands or a transaction, encoded as elements of a log entry, and the client that waits for them.
 pub(crate) struct Request {
@@ -38,6 +39,8 @@ pub(crate) struct RunInput {
     /// The shard whose settings, users and scripts apply.
     pub(crate) base: usize,
     pub(crate) time_ms: u64,
+    /// The same in all runs of an attempt, so that they make the same calls to other nodes.
+    pub(crate) seed: u64,
     pub(crate) remote_reads: RemoteReads,
 }
 
@@ -51,7 +54,7 @@ pub(crate) struct Replies {
 
 impl Replies {
     /// Whether copying them takes too long for the event loop (R20).
-    pub(crate) fn is_large(&self) -> bool {
+    fn is_large(&self) -> bool {
         self.bytes.len() > REFUSABLE_BYTES
     }
 }
@@ -117,7 +120,7 @@ impl Request {
 
     /// Executes the request in the node's workspace, on the current contents of the shards. Returns its replies and its writes, and changes
     /// no shard.
-    pub(crate) fn run(&self, input: &RunInput) -> (Replies, RunResult) {
+    pub(crate) fn run(&self, input: &mut RunInput) -> (Replies, RunResult) {
         let (node, shards) = (&self.node, self.node.shards.all());
         let mut workspace = node.txn_state.workspace.borrow_mut();
         let listeners = self.subscriber_counts();
@@ -131,19 +134,12 @@ impl Request {
         let elements: Vec<_> = first.into_iter().chain(self.elements()).collect();
         workspace.begin(node.shards.slot_map(), &elements);
         let mut touched = BTreeSet::from([input.base]);
-        let tracking = node.host().filter(|host| host.tracks_keys());
+        self.report_expired_keys(input);
+        workspace.swap_remote_keys(&mut input.remote_reads.large);
         for key in &input.keys {
             let shard = node.shards.of(key);
             touched.insert(shard);
-            input.remote_reads.with(node, shard, |k| {
-                workspace.load(k, key);
-                // The shard deletes an expired key only after the lock is released, which is after the reply.
-                if let Some(host) = &tracking
-                    && (0..k.databases()).any(|db| k.has_expired_data(db, key, input.time_ms))
-                {
-                    host.report_expiry(self.client.id(), key);
-                }
-            });
+            input.remote_reads.with(node, shard, |k| workspace.load(k, key));
         }
         if input.all.is_some() {
             workspace.mark_all_locked();
@@ -153,7 +149,7 @@ impl Request {
         }
         let header = Header {
             time_ms: input.time_ms,
-            seed: node.random(),
+            seed: input.seed,
             memory_short: touched.iter().any(|shard| shards[*shard].memory_is_short()),
             memory: shards[0].memory_stamp(),
             few_replicas: shards[if shards[input.base].is_non_hosting() { 0 } else { input.base }]
@@ -163,7 +159,12 @@ impl Request {
         node.restart_timer();
         let mut ran =
             input.remote_reads.with(node, input.base, |base| workspace.run(base, &header, &mut draft));
-        for shard in touched.into_iter().filter(|shard| *shard != input.base) {
+        // A shard that this node does not host seems to lack every script. It gets one only if it could have run it alone.
+        let is_one_shard =
+            input.keys.iter().map(|key| node.shards.of(key)).collect::<BTreeSet<_>>().len() == 1;
+        let gets_scripts =
+            |shard: &usize| *shard != input.base && (is_one_shard || !shards[*shard].is_non_hosting());
+        for shard in touched.into_iter().filter(gets_scripts) {
             let steps = shards[shard].with_keyspace(|k| workspace.scripts_for(&elements, k));
             if !steps.is_empty() {
                 ran.steps.entry(shard).or_default().extend(steps);
@@ -175,8 +176,48 @@ impl Request {
         {
             host.report_jobs(workspace.take_reports());
         }
+        workspace.swap_remote_keys(&mut input.remote_reads.large);
         workspace.clear();
         (draft.replies, ran)
+    }
+
+    /// Calls `run` on the executor until the request needs nothing more of its large values in other `shards`.
+    pub(crate) async fn run_to_end(
+        self: &Rc<Self>,
+        mut input: RunInput,
+        shards: BTreeSet<usize>,
+        run: fn(&Self, &mut RunInput) -> (Replies, RunResult),
+    ) -> Result<(Replies, RunResult, RunInput), TxnError> {
+        loop {
+            let shards = shards.clone();
+            let once = move |request: &Self| {
+                input.remote_reads.check(&request.node, shards)?;
+                let (replies, ran) = run(request, &mut input);
+                Ok((replies, ran, input))
+            };
+            match self.on_executor(once).await? {
+                (_, ran, kept) if ran.needs_remote => input = kept,
+                ended => return Ok(ended),
+            }
+            // Pushes that were held back behind a discarded reply must precede the next reply (R42).
+            self.client.postpone();
+            input.remote_reads.complete_run(self).await?;
+        }
+    }
+
+    /// Sends the invalidations of expired keys. A shard deletes such a key only after the lock is released, which is after the reply.
+    fn report_expired_keys(&self, input: &RunInput) {
+        let Some(host) = self.node.host().filter(|host| host.tracks_keys()) else { return };
+        for key in &input.keys {
+            let has_expired =
+                |k: &Keyspace| (0..k.databases()).any(|db| k.has_expired_data(db, key, input.time_ms));
+            let reads = &input.remote_reads;
+            if reads.large.has_expired_data(key)
+                || reads.with(&self.node, self.node.shards.of(key), has_expired)
+            {
+                host.report_expiry(self.client.id(), key);
+            }
+        }
     }
 
     /// Whether the request may publish to a subscriber, or a PUBLISH is queued behind it.
@@ -239,6 +280,14 @@ impl Request {
         for end in &replies.ends {
             self.reply(&mut |reply| reply.raw(&replies.bytes[from..*end]));
             from = *end;
+        }
+    }
+
+    /// Like [`Self::deliver`], on the executor if the replies are large.
+    pub(crate) async fn deliver_any_size(self: &Rc<Self>, replies: Replies) {
+        match replies.is_large() {
+            true => self.on_executor(move |request| request.deliver(&replies)).await,
+            false => self.deliver(&replies),
         }
     }
 

@@ -363,6 +363,8 @@ getters! {
     move_rate: usize = "move-rate" size;
     /// The size of the largest value that slot migration moves.
     move_value_max: usize = "move-value-max" size;
+    /// The largest value that a cross-shard command copies from another node.
+    fetch_value_max: usize = "fetch-value-max" size;
     /// How long shards may be unbalanced before rebalancing; zero disables it.
     balance_after: Duration = "balance-after" seconds;
     /// How long a voter may be unreachable before it is replaced; zero disables this.

@@ -18,7 +18,6 @@ use crate::command::invoke::meter::CallContext;
 use crate::command::patterns::idempotent_retries::{RequestId, request_hash};
 use crate::command::reply::recorded_reply::ReplyFormat;
 use crate::command::reply::{CommandStart, Reply};
-use crate::command::{Change, Props};
 use crate::entry::atomic::Atomicity;
 use crate::entry::batch::{Args, BatchError, BatchReader, Element, Header, SHARDED_EPOCH, Step, Watch};
 use crate::state::blocked_clients::BlockedId;
@@ -276,7 +275,10 @@ impl Keyspace {
             self.finish_entry_in_region(payload.len());
         }
         self.end_budget(header.memory);
-        self.update_timers();
+        // A workspace fires no timers.
+        if self.access_set.is_none() {
+            self.update_timers();
+        }
         applied.changed = self.version() != version;
         self.extend_digest(payload, replies);
         if !self.observers.is_idle() {
@@ -730,17 +732,6 @@ impl Keyspace {
         let exec = command::lookup(b"exec").expect("EXEC is in the command table");
         replies.write(host, |reply| reply.end(begun, exec, &[b"exec"], CallContext::Client, 0));
         Ok(())
-    }
-
-    /// Whether a command names an invalid fencing token.
-    fn lacks_claim_for(&self, db: usize, command: &command::Command, args: &[&[u8]]) -> bool {
-        let [_, key, token, ..] = args else { return false };
-        if command.effects.change == Change::AdvanceGroup {
-            return self.level().supports_once && !self.is_subscriber_position(db, args);
-        }
-        command.has(Props::CHECKS_TOKEN)
-            && command::resolve_logged(args, self.level()).is_ok()
-            && !self.is_token_valid(db, key, token)
     }
 
     /// Adds an entry to the running digest: its payload, its effects, its replies and the resulting counters (R10).

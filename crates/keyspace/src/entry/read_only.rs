@@ -16,6 +16,7 @@ use crate::command::{self, Command, Control, Flags, Group, Handler, Props};
 use crate::state::budget::Exceeded;
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::retention::measure::estimate;
+use crate::state::slot_map::SlotMap;
 use crate::state::table::GROUP;
 
 /// The estimate for a reply that the size of its key does not bound.
@@ -62,6 +63,16 @@ impl Keyspace {
     #[must_use]
     pub fn is_divided(&self) -> bool {
         self.slot_map().is_some() || self.has_txn_locks() || self.is_metadata_only()
+    }
+
+    /// Whether no key is locked, and this log has every key that `routes` assigns to it.
+    #[must_use]
+    pub fn has_all_keys_of(&self, routes: Option<&SlotMap>) -> bool {
+        let agrees = match (self.slot_map(), routes) {
+            (Some(own), Some(routes)) => own.agrees_on(routes, self.shard()),
+            (own, _) => own.is_none() && self.shard() == 0,
+        };
+        agrees && !self.has_txn_locks() && !self.is_metadata_only() || is_injected(Bug::RunIgnoresLock)
     }
 
     /// Executes a script or a transaction at the leader's time `now_ms`, and returns what it has logged. With `None`, the caller must

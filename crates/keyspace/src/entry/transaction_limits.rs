@@ -100,6 +100,8 @@ impl Keyspace {
         let steps = forecast.arguments.steps + forecast.searched_words * members_max;
         // In a region, the effects of a short command can be as large as its key.
         !forecast.is_unbounded
+            // The leader of a remote key applies the limits of its own host.
+            && self.access_set.as_ref().is_none_or(|set| set.remote.is_empty())
             && self.regions().is_none()
             && forecast.scans <= SCANS_MAX
             && self.budget.certainly_fits(Charge { steps, stored, temporary: 0 })

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use quorate_data::error::CommandError;
 
 use super::change_capture::Capture;
+use super::remote_keys::RemoteKeys;
 use super::slot_map::SlotMap;
 
 /// The error of a transaction whose steps exceed their limit.
@@ -14,7 +15,7 @@ pub const WRITES_TOO_LARGE: CommandError = CommandError::fixed(
 );
 
 /// What a command that depends on all keys of all shards needs before it can run.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub enum AllKeys {
     /// All shards must be locked, but their keys need not be loaded: FLUSHALL, FLUSHDB, SWAPDB.
     Locked,
@@ -49,6 +50,12 @@ pub(crate) struct AccessSet {
     /// Once the steps exceed this size, a further write makes the run too large.
     pub(crate) steps_bytes_max: usize,
     pub(crate) is_too_large: bool,
+    /// The locked keys whose values are not loaded.
+    pub(crate) remote: RemoteKeys,
+    /// Those that the running command names. A lookup of any other needs its whole value.
+    named_remote: BTreeSet<Box<[u8]>>,
+    /// The remote keys of the commands of this run that had neither an answer nor their excerpts.
+    guessed: BTreeSet<Box<[u8]>>,
 }
 
 /// The lookups of the current run.
@@ -58,6 +65,12 @@ struct Lookups {
     shards: BTreeSet<usize>,
     /// Keys that were looked up but are not loaded.
     missing: BTreeSet<Box<[u8]>>,
+    /// Keys that are not loaded, and must be locked without a lookup.
+    required: BTreeSet<Box<[u8]>>,
+    /// Remote keys whose values the run has needed.
+    whole: BTreeSet<Box<[u8]>>,
+    /// A command has depended on all keys, or has changed the state that all shards share.
+    has_needed_all: bool,
     /// An unmet need for all keys.
     needs_all: Option<AllKeys>,
 }
@@ -70,6 +83,18 @@ pub(crate) struct CommandMark {
     pub(crate) scripts: usize,
     /// A mark in the change log of the cache leases.
     pub(crate) leases: usize,
+    pub(crate) place: Place,
+}
+
+/// Where a command gets its values.
+#[derive(Debug)]
+pub(crate) enum Place {
+    /// They are loaded.
+    Here,
+    /// The leader of its shard has executed it, and has produced its steps.
+    Leader,
+    /// It runs on excerpts of remote keys. This has the shards of those keys, each with the length of its steps before the command.
+    Excerpts(BTreeMap<usize, usize>),
 }
 
 impl AccessSet {
@@ -83,12 +108,13 @@ impl AccessSet {
         self.captures.clear();
         self.loaded_keys.clear();
         self.loaded_shards.clear();
+        self.remote = RemoteKeys::default();
     }
 
     /// Requires a lock on a key that no command looks up.
     pub(crate) fn require(&self, key: &[u8]) {
         if !self.is_loaded(key) {
-            self.lookups().missing.insert(key.into());
+            self.lookups().required.insert(key.into());
         }
     }
 
@@ -96,6 +122,9 @@ impl AccessSet {
     pub(crate) fn begin_run(&mut self) {
         *self.lookups() = Lookups::default();
         self.running.clear();
+        self.guessed.clear();
+        self.named_remote.clear();
+        self.remote.begin_run();
         self.steps.clear();
         self.is_too_large = false;
     }
@@ -124,6 +153,14 @@ impl AccessSet {
     /// Records that a command looks up a key.
     #[cold]
     pub(crate) fn record_lookup(&self, key: &[u8]) {
+        self.record_key(key);
+        if self.remote.get(key).is_some() && !self.named_remote.contains(key) {
+            self.need_whole([key]);
+        }
+    }
+
+    /// Records that a command concerns a key, whatever its value is.
+    pub(crate) fn record_key(&self, key: &[u8]) {
         let mut looks = self.lookups();
         looks.shards.insert(self.slot_map.shard_of(key));
         if !self.is_loaded(key) {
@@ -135,8 +172,9 @@ impl AccessSet {
     pub(crate) fn require_all(&self, need: AllKeys) {
         let has_all =
             self.loaded_shards.len() == self.slot_map.count() || need == AllKeys::Locked && self.all_locked;
-        let needs_all = &mut self.lookups().needs_all;
-        *needs_all = (*needs_all).max((!has_all).then_some(need));
+        let looks = &mut *self.lookups();
+        looks.needs_all = looks.needs_all.max((!has_all).then_some(need));
+        looks.has_needed_all = true;
     }
 
     /// The shards of the keys that were looked up since the last call.
@@ -147,6 +185,86 @@ impl AccessSet {
     /// Takes the keys that were looked up but are not loaded, and any unmet need for all keys.
     pub(crate) fn take_missing(&self) -> (BTreeSet<Box<[u8]>>, Option<AllKeys>) {
         let looks = &mut *self.lookups();
+        looks.missing.append(&mut looks.required);
         (std::mem::take(&mut looks.missing), std::mem::take(&mut looks.needs_all))
+    }
+
+    /// Takes the keys of [`Self::require`] that are not loaded.
+    pub(crate) fn take_required(&self) -> BTreeSet<Box<[u8]>> {
+        std::mem::take(&mut self.lookups().required)
+    }
+}
+
+/// The [remote keys](super::remote_keys) of a run.
+impl AccessSet {
+    /// Starts a command that names these remote keys. Its lookups of them find excerpts, or have no effect on the result.
+    pub(crate) fn begin_remote_command(&mut self, keys: &BTreeSet<&[u8]>) {
+        keys.iter().for_each(|key| self.remote.mark_used(key));
+        self.named_remote = keys.iter().map(|key| Box::from(*key)).collect();
+    }
+
+    pub(crate) fn end_remote_command(&mut self, is_guess: bool) {
+        let mut keys = std::mem::take(&mut self.named_remote);
+        if is_guess {
+            self.guessed.append(&mut keys);
+        }
+    }
+
+    /// Records where the running command gets its values.
+    pub(crate) fn set_place(&mut self, place: Place) {
+        self.running.last_mut().expect("a command is running").place = place;
+    }
+
+    /// Discards the run, so that the next one has the values of these remote keys.
+    pub(crate) fn need_whole<'a>(&self, keys: impl IntoIterator<Item = &'a [u8]>) {
+        // After a guess, the run is discarded anyway, and may need what the real one does not.
+        if self.guessed.is_empty() {
+            self.lookups().whole.extend(keys.into_iter().map(Box::from));
+        }
+    }
+
+    /// Returns whether all `keys` are remote keys of `shard`. Otherwise the run is discarded. In a later one they are remote, or the
+    /// command has the values of its `remote` keys.
+    pub(crate) fn make_remote<'a>(
+        &mut self,
+        shard: usize,
+        keys: impl IntoIterator<Item = &'a [u8]>,
+        remote: &BTreeSet<&[u8]>,
+    ) -> bool {
+        let mut are_remote = true;
+        for key in keys {
+            let is_near = self.slot_map.shard_of(key) == shard;
+            if is_near && self.remote.get(key).is_some() {
+                continue;
+            }
+            are_remote = false;
+            if is_near && !self.is_loaded(key) {
+                self.require(key);
+            } else if !is_near || !self.remote.try_add_small(key, shard) {
+                self.need_whole(remote.iter().copied());
+            }
+        }
+        are_remote
+    }
+
+    /// Ends a run. Returns whether it must be repeated after further answers or values have arrived from other nodes.
+    ///
+    /// A call does not see what other commands of its run do to a whole database, to the users or to the captures.
+    pub(crate) fn end_run(&mut self, is_single_command: bool) -> bool {
+        let (mut whole, has_needed_all, lacks_keys) = {
+            let looks = &mut *self.lookups();
+            let lacks_keys = !looks.missing.is_empty() || !looks.required.is_empty();
+            (std::mem::take(&mut looks.whole), looks.has_needed_all, lacks_keys)
+        };
+        if has_needed_all && !is_single_command && self.guessed.is_empty() {
+            whole.append(&mut self.remote.take_used());
+        }
+        let is_incomplete = self.remote.end_run(whole) || self.remote.is_incomplete();
+        if is_incomplete || lacks_keys || self.guessed.is_empty() {
+            return is_incomplete;
+        }
+        debug_assert!(false, "a run that has guessed a result is discarded");
+        self.remote.need_whole(std::mem::take(&mut self.guessed));
+        true
     }
 }

@@ -65,7 +65,7 @@ impl Charge {
 }
 
 /// The limit that a request has exceeded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) enum Exceeded {
     Steps,
     /// The earlier requests of the entry have together exceeded the steps of one.

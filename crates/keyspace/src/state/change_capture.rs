@@ -340,7 +340,10 @@ impl Keyspace {
     pub(crate) fn full_captures(&self, db: usize) -> impl Iterator<Item = &Capture> {
         let is_near = move |capture: &&Capture| capture.into == CaptureTarget::Queue && capture.db == db;
         self.events.cdc.captures.iter().filter(is_near).filter(move |capture| {
-            // A workspace has loaded the queue if it has loaded a key that the queue captures.
+            // A workspace has locked the queue if it has locked a key that the queue captures.
+            if let Some(remote) = self.access_set.as_ref().and_then(|set| set.remote.get(&capture.key)) {
+                return remote.is_full_in.contains(&db);
+            }
             match self
                 .live(db, self.settings.rules.hash(&capture.key), &capture.key)
                 .map(|record| &record.value)
@@ -349,6 +352,15 @@ impl Keyspace {
                 found => found.is_some(),
             }
         })
+    }
+
+    /// Whether the writes to an origin wait in this key, in any database.
+    pub(crate) fn is_origin_queue(&self, key: &[u8]) -> bool {
+        self.events
+            .cdc
+            .captures
+            .iter()
+            .any(|capture| capture.into == CaptureTarget::Queue && *capture.key == *key)
     }
 
     /// Charges the changes of a command that wait to be recorded, and returns the work of noting them. A script records them at its end.

@@ -71,6 +71,18 @@ impl Keyspace {
         self.changed = has_changed;
     }
 
+    /// Records that the running command has changed a key that is stored elsewhere.
+    pub(crate) fn note_remote_change(&mut self) {
+        self.changed = true;
+    }
+
+    /// Makes changes that count neither for the version nor as effects.
+    pub(crate) fn change_unnoticed(&mut self, change: impl FnOnce(&mut Self)) {
+        let before = (self.effects, self.changed);
+        change(self);
+        (self.effects, self.changed) = before;
+    }
+
     /// The hash of the effects since the last call.
     pub(crate) fn take_effects(&mut self) -> u64 {
         std::mem::take(&mut self.effects)

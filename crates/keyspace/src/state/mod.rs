@@ -19,6 +19,8 @@
 //! | `search_cut` | the expiries and locks that a search waits for |
 //! | `txn_locks`, `locked_keys` | locks and commit records of cross-shard transactions; the effect of a lock on expiry and blocked clients |
 //! | `access_set` | the keys that a cross-shard transaction looks up, and its writes for each shard |
+//! | `key_versions` | how a cross-shard read without locks detects changes |
+//! | `remote_keys` | its keys whose large values stay on other nodes, and its calls to those |
 //! | `budget`, `request_limits`, `memory_stamp` | the work and the memory that a request has used; its limits; the free memory of the leader |
 //! | `removal_charges` | the work of removing data |
 //! | `rollback` | the undo log of one element of an entry |
@@ -67,6 +69,7 @@ pub(crate) mod hll_cache;
 pub(crate) mod index_coverage;
 pub(crate) mod job_counts;
 pub(crate) mod key;
+pub(crate) mod key_versions;
 pub(crate) mod keyspace;
 pub(crate) mod lazy_free;
 pub(crate) mod locked_keys;
@@ -79,6 +82,7 @@ mod paged_queue;
 pub(crate) mod psync_journal;
 pub(crate) mod read_views;
 pub(crate) mod regions;
+pub(crate) mod remote_keys;
 pub(crate) mod removal_charges;
 pub mod renames;
 pub(crate) mod reports;

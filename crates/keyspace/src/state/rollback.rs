@@ -185,10 +185,9 @@ impl Keyspace {
         self.begin_undo_of_all_keys();
         // What the journal notes for the lost-writes file cannot be undone.
         let journal = self.observers.journal.take();
-        let writes = self
-            .access_set
-            .as_mut()
-            .map(|set| (std::mem::take(&mut set.steps), set.captures.clone(), set.is_too_large));
+        let writes = self.access_set.as_mut().map(|set| {
+            (std::mem::take(&mut set.steps), set.captures.clone(), set.is_too_large, set.remote.position())
+        });
         // The watched keys are noted before a transaction starts. Older cluster versions lose them.
         let recorder =
             self.regions().map(|regions| &regions.recorder).filter(|_| self.level().charges_commands);
@@ -202,7 +201,9 @@ impl Keyspace {
 
         self.observers.journal = journal;
         if let Some((set, writes)) = self.access_set.as_mut().zip(writes) {
-            (set.steps, set.captures, set.is_too_large) = writes;
+            let position;
+            (set.steps, set.captures, set.is_too_large, position) = writes;
+            set.remote.rewind(position);
         }
         result
     }

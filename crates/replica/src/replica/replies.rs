@@ -214,6 +214,15 @@ impl Inner {
             let recorded = ahead.pop_front().flatten();
             match item {
                 Read::Local(_, f) => f(&self.keyspace, index),
+                Read::Element(client, _)
+                    if self.forwarded_replies.0 == chunk.request
+                        && let Some(forwarded) = self.forwarded_replies.1.pop_front() =>
+                {
+                    client.write(&mut |reply| forwarded.play(reply));
+                    accept(&*client);
+                    client.done(index);
+                    self.stats.reads += 1;
+                }
                 Read::Element(client, payload) => match self.execute_element(&*client, &payload, now_ms) {
                     Some(length) => {
                         *bytes_left = bytes_left.saturating_sub(length);

@@ -1,5 +1,6 @@
 //! Consecutive commands of one connection, which any thread can encode for the outbox.
 
+use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch::BatchBuilder;
 
 use super::command_buffer::{self, Args};
@@ -11,6 +12,8 @@ pub struct EncodedCommands {
     pub(crate) reads: Vec<u8>,
     /// For each command, whether it is a write.
     pub(super) is_write: Vec<bool>,
+    /// They were added by [`Self::tie`].
+    pub(super) are_tied: bool,
 }
 
 impl EncodedCommands {
@@ -19,6 +22,27 @@ impl EncodedCommands {
     pub fn write(&mut self, user: u64, db: usize, args: &[&[u8]]) {
         self.writes.command_by(user, db, args);
         self.is_write.push(true);
+    }
+
+    /// Adds a command of a run that has writes, for one of several logs. A command that meets a lock there must stop the later ones
+    /// (R40), and so must a read (R41). The reads so far therefore become elements of the entry too.
+    #[inline]
+    pub fn tie(&mut self, user: u64, db: usize, args: &[&[u8]]) {
+        if !std::mem::replace(&mut self.are_tied, true) {
+            debug_assert!(self.writes.is_empty(), "the commands are all tied, or none is");
+            let reads = std::mem::take(&mut self.reads);
+            self.is_write.clear();
+            command_buffer::iter(&reads).for_each(|(db, args)| self.write_tied(user, db, &args));
+        }
+        self.write_tied(user, db, args);
+    }
+
+    fn write_tied(&mut self, user: u64, db: usize, args: &[&[u8]]) {
+        let (at, is_first) = (self.writes.len(), self.writes.is_empty());
+        self.write(user, db, args);
+        if !is_first && !is_injected(Bug::RunIsNotTied) {
+            self.writes.follow(at);
+        }
     }
 
     /// Adds a read.
@@ -42,5 +66,6 @@ impl EncodedCommands {
         self.writes.clear();
         self.reads.clear();
         self.is_write.clear();
+        self.are_tied = false;
     }
 }

@@ -526,17 +526,22 @@ impl Outbox {
         Ok(())
     }
 
-    /// Adds encoded commands of one client. Returns false if they must be added one by one: some may not fit, or they must be tied together.
+    /// Adds encoded commands of one client. Returns false if they must be added one by one: some may not fit, or they were encoded for
+    /// another number of logs.
     pub(crate) fn append(&mut self, client: &Rc<dyn Client>, commands: &EncodedCommands) -> bool {
-        let EncodedCommands { writes, reads, is_write } = commands;
+        let EncodedCommands { writes, reads, is_write, are_tied } = commands;
         let bytes = writes.len() + reads.len() + is_write.len() * ITEM_BYTES;
         let is_bypassed = !reads.is_empty() && is_injected(Bug::ReadOutOfOrder);
-        if self.is_sharded || self.bytes + bytes > self.bytes_max || is_bypassed {
+        if self.is_sharded != *are_tied || self.bytes + bytes > self.bytes_max || is_bypassed {
             return false;
         }
         self.begin();
         self.charge(bytes);
+        let at = self.open.entry.len();
         self.open.entry.append(writes);
+        if self.is_sharded {
+            self.note_client(client.id(), at);
+        }
         self.open.reads.extend_from_slice(reads);
         self.open.items.extend(is_write.iter().map(|is_write| match is_write {
             true => Item::Write(client.clone(), Vec::new()),

@@ -83,8 +83,8 @@ impl InFlight {
     }
 
     /// Adds and starts a run of the fast path.
-    pub(crate) fn add_run(&self, lane: Lane, count: usize, bytes: usize) {
-        self.route(lane, 0);
+    pub(crate) fn add_run(&self, lane: Lane, shard: usize, count: usize, bytes: usize) {
+        self.route(lane, shard);
         self.begin(count);
         self.add(count);
         self.add_bytes(bytes);

@@ -3,6 +3,8 @@
 //! A *simple* command reads or writes keys, and needs no check other than the ACL. The state of the node and the connection is then
 //! checked once per run, and not once per command. Parsing a run needs only [`Rules`], so an I/O thread can do it.
 //!
+//! With several logs, a run belongs to one of them. A pipeline over several logs is left whole, to be [gathered](super::pipeline).
+//!
 //! The fast path produces no errors. It leaves every other case in the input, for [`State::dispatch`].
 
 use std::sync::Arc;
@@ -12,6 +14,7 @@ use quorate_keyspace::command::admission::{Renames, is_plain};
 use quorate_keyspace::command::{self, Categories, Command, Control, Flags, Handler};
 use quorate_keyspace::lost_writes::replays_request;
 use quorate_keyspace::regions::Placement;
+use quorate_keyspace::{ShardSet, SlotMap};
 use quorate_replica::{Args, EncodedCommands};
 use quorate_resp::{Decoder, Split, split_request};
 
@@ -61,12 +64,15 @@ pub(crate) struct Rules {
     renames: Option<Arc<Renames>>,
     routes: Option<Arc<Routes>>,
     placement: Option<Arc<Placement>>,
+    /// The assignment of keys to logs, if there are several.
+    pub(crate) logs: Option<Arc<SlotMap>>,
 }
 
 impl Rules {
     /// Whether a run that was parsed under `self` is permitted under `newer`. An outdated route only costs a network hop.
     pub(crate) fn is_valid_under(&self, newer: &Self) -> bool {
         self.users.as_ref().map(Arc::as_ptr) == newer.users.as_ref().map(Arc::as_ptr)
+            && self.logs.as_ref().map(Arc::as_ptr) == newer.logs.as_ref().map(Arc::as_ptr)
             && self.placement.as_ref().map(Arc::as_ptr) == newer.placement.as_ref().map(Arc::as_ptr)
     }
 
@@ -90,6 +96,8 @@ pub(crate) struct Run {
     /// `None` if the run is empty.
     pub(crate) kind: Option<Kind>,
     pub(crate) count: usize,
+    /// The log of its keys.
+    pub(crate) log: usize,
     /// The length of the requests.
     pub(crate) bytes: usize,
     /// Whether nothing follows, except the start of a request.
@@ -128,7 +136,7 @@ impl Run {
     ) {
         (self.kind, self.count, self.bytes, self.needs_input, self.has_scripts) = (None, 0, 0, false, false);
         (self.has_compound, self.may_expand, self.quick) = (false, false, 0);
-        self.may_have_read_only_script = false;
+        (self.may_have_read_only_script, self.log) = (false, 0);
         self.encoded.clear();
         let mut args = Args::new();
         while self.bytes < RUN_BYTES_MAX {
@@ -142,6 +150,12 @@ impl Run {
             let in_flight = window.pending + self.count;
             if !rules.allows(command, &args) {
                 return;
+            }
+            if let Some(logs) = rules.logs.as_ref().filter(|_| kind != Kind::Ping) {
+                match logs.shard_set(command, &args) {
+                    ShardSet::One(log) if self.count == 0 || log == self.log => self.log = log,
+                    _ => return (self.kind, self.count, self.bytes) = (None, 0, 0),
+                }
             }
             let before = if window.has_writes { Some(Kind::Write) } else { self.kind };
             let fits = match (before, kind) {
@@ -169,11 +183,12 @@ impl Run {
                 self.may_have_read_only_script |= command.is_script()
                     && (command.flags.contains(Flags::READONLY) || args[1].starts_with(b"#!"));
             }
+            self.may_expand |= kind == Kind::Write && may_expand(command);
             match kind {
-                Kind::Write => {
-                    self.encoded.write(rules.user, rules.db, &args);
-                    self.may_expand |= may_expand(command);
+                _ if rules.logs.is_some() && (kind == Kind::Write || before == Some(Kind::Write)) => {
+                    self.encoded.tie(rules.user, rules.db, &args);
                 }
+                Kind::Write => self.encoded.write(rules.user, rules.db, &args),
                 Kind::Read => {
                     self.encoded.read(rules.db, &args);
                     self.quick += usize::from(self.quick == self.count && is_quick(command, &args));
@@ -206,8 +221,7 @@ impl State {
     /// The rules of this connection, unless something requires that each command be dispatched separately.
     pub(crate) fn fast_path_rules(&self) -> Option<Rules> {
         let (node, c) = (&self.node, &self.connection);
-        let is_node_plain = !node.shards.is_multi_shard()
-            && node.is_ready()
+        let is_node_plain = node.is_ready()
             && !node.is_witness
             && !node.cluster.lacks_keys()
             && node.origins.is_none()
@@ -235,6 +249,7 @@ impl State {
             renames: (!node.renamed.is_empty()).then(|| node.renamed.clone()),
             routes: c.modes.redirects.get().then(|| node.current_routes()),
             placement: node.placement(),
+            logs: node.shards.is_multi_shard().then(|| node.shards.slot_map()),
         })
     }
 
@@ -243,7 +258,7 @@ impl State {
         let c = &self.connection;
         let input = decoder.unparsed().filter(|input| !input.is_empty())?;
         let (pending, has_writes) = (c.in_flight.len(), c.in_flight.has_writes());
-        if pending > 0 && !has_writes || self.would_overtake() {
+        if pending > 0 && (!has_writes || self.gathered() > 0) || self.would_overtake() {
             return None;
         }
         let rules = self.fast_path_rules()?;
@@ -252,10 +267,17 @@ impl State {
             run.parse(input, &rules, window, |run, command, args| {
                 self.admits_read(command, args, run.count, run.bytes)
             });
-            let is_taken = match run.kind? {
+            let kind = run.kind?;
+            if run.log != c.in_flight.shard.get() {
+                self.has_seen_other.set(true);
+                if pending > 0 {
+                    return None;
+                }
+            }
+            let is_taken = match kind {
                 Kind::Write => self.submit_writes(run, input),
-                Kind::Read if !rules.is_readonly => {
-                    self.submit_reads(run, input);
+                Kind::Read if !rules.is_readonly && self.lane_of_reads(run.log) == Lane::Reads => {
+                    self.submit_reads(run, input, rules.logs.as_deref());
                     true
                 }
                 Kind::Read | Kind::Ping => false,
@@ -266,13 +288,13 @@ impl State {
     }
 
     /// Executes the first reads of a run inline if that is possible, and queues the others.
-    fn submit_reads(&self, run: &Run, input: &[u8]) {
+    fn submit_reads(&self, run: &Run, input: &[u8], logs: Option<&SlotMap>) {
         // A run that has other reads is queued whole, so that its replies share a write.
-        let is_cheap = run.quick == run.count || self.are_reads_cheap(&input[..run.bytes]);
-        let executed = if is_cheap { self.try_inline_run(&run.encoded, run.count) } else { 0 };
+        let is_cheap = run.quick == run.count || self.are_reads_cheap(&input[..run.bytes], run.log);
+        let executed = if is_cheap { self.try_inline_run(&run.encoded, run.count, run.log, logs) } else { 0 };
         if executed < run.count {
-            self.node.replica.read_encoded(&self.client, &run.encoded, executed);
-            self.connection.in_flight.add_run(Lane::Reads, run.count - executed, run.bytes);
+            self.node.shards.opened()[run.log].read_encoded(&self.client, &run.encoded, executed);
+            self.connection.in_flight.add_run(Lane::Reads, run.log, run.count - executed, run.bytes);
         }
         self.count_commands(run.count);
         self.observe(run, input);
@@ -280,10 +302,10 @@ impl State {
 
     /// Whether each of these requests is quick, or reads a small document.
     #[inline(never)]
-    fn are_reads_cheap(&self, run: &[u8]) -> bool {
+    fn are_reads_cheap(&self, run: &[u8], log: usize) -> bool {
         requests(run).all(|(args, _)| {
             command::lookup(args[0]).is_some_and(|command| {
-                is_quick(command, &args) || self.reads_small_document(command, &args, 0)
+                is_quick(command, &args) || self.reads_small_document(command, &args, log)
             })
         })
     }
@@ -296,16 +318,17 @@ impl State {
         let only_reads =
             |args: &[&[u8]]| command::lookup(args[0]).is_some_and(|command| self.only_reads(command, args));
         if may_publish
+            || run.has_scripts && self.script_could_overtake_message()
             || run.has_scripts
                 && c.in_flight.is_empty()
                 && requests(&input[..run.bytes]).all(|(args, _)| only_reads(&args))
             || run.has_scripts && self.run_may_search(&input[..run.bytes], run.may_have_read_only_script)
             || node.refuses_writes().is_some()
-            || !node.replica.write_encoded(&self.client, &run.encoded)
+            || !node.shards.opened()[run.log].write_encoded(&self.client, &run.encoded)
         {
             return false;
         }
-        c.in_flight.add_run(Lane::Writes, run.count, run.bytes);
+        c.in_flight.add_run(Lane::Writes, run.log, run.count, run.bytes);
         c.in_flight.may_expand.update(|may| may || run.may_expand);
         if run.has_compound {
             c.in_flight.fills_compound_window();
@@ -336,6 +359,10 @@ mod tests {
 
     /// The kind and the length of the run that starts these commands, with `pending` of at most 100 commands in flight.
     fn run_of(lines: &[&str], pending: usize) -> (Option<Kind>, usize) {
+        run_with_logs(lines, pending, 1)
+    }
+
+    fn run_with_logs(lines: &[&str], pending: usize, logs: usize) -> (Option<Kind>, usize) {
         let mut input = Vec::new();
         for line in lines {
             encode_command(&mut input, &line.split(' ').collect::<Vec<_>>());
@@ -350,6 +377,7 @@ mod tests {
             renames: Some(renames.into()),
             routes: None,
             placement: None,
+            logs: (logs > 1).then(|| SlotMap::even(logs).into()),
         };
         let mut run = Run::default();
         run.parse(&input, &rules, Window { pending, size: 100, has_writes: false, reads: 100 }, |_, _, _| {
@@ -366,6 +394,16 @@ mod tests {
         assert_eq!(run_of(&["GET a", "HGET b c", "PING"], 0), (Some(Kind::Read), 2));
         assert_eq!(run_of(&["GET a", "SET a 1", "GET a"], 0), (Some(Kind::Write), 3));
         assert_eq!(run_of(&["PING", "PING", "GET a"], 0), (Some(Kind::Ping), 2));
+    }
+
+    #[test]
+    fn a_pipeline_over_several_logs_has_no_run() {
+        // Of two logs, `a` is in one, and `b` in the other.
+        assert_eq!(run_with_logs(&["GET a", "SET {a}2 1", "MGET a {a}2"], 0, 2), (Some(Kind::Write), 3));
+        assert_eq!(run_with_logs(&["GET b", "GET b", "MULTI"], 0, 2), (Some(Kind::Read), 2));
+        for other in ["GET b", "MGET a b", "DBSIZE"] {
+            assert_eq!(run_with_logs(&["GET a", other], 0, 2), (None, 0), "{other}");
+        }
     }
 
     #[test]

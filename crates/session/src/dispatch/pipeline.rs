@@ -12,6 +12,7 @@ use quorate_keyspace::batch::BatchBuilder;
 use quorate_keyspace::command::{Command, Handler, resolve};
 use quorate_keyspace::{Keyspace, Reply, ShardSet, SlotMap, may_share_locks};
 use quorate_replica::{Client, CommandBuffer};
+use tokio::task::spawn_local;
 
 use super::State;
 use super::pipeline_split::{Route, SplitPipeline, runs};
@@ -192,35 +193,65 @@ impl State {
         let is_routed = routes.len() == items.iter().filter(|item| matches!(item, Item::Command)).count();
         let is_by_slot =
             (c.modes.redirects.get() || node.config.orders_by_slot()) && is_steady(&node.shards.slot_map());
-        // Reads of hosted shards take one round and no locks. Transactions on the same keys run one after the other.
-        let takes_locks =
-            writes || routes.iter().any(|route| node.shards.opened()[route.shard].is_non_hosting());
+        let lacks_logs = routes.iter().any(|route| node.shards.opened()[route.shard].is_non_hosting());
         let client = Rc::new(Interleaver {
             node: node.clone(),
             connection: c.clone(),
             items: RefCell::new(items.into()),
             _in_flight: node.cross_shard_pipelines.clone(),
         });
-        let in_flight = Rc::strong_count(&node.cross_shard_pipelines) - 1;
         if is_routed && is_by_slot {
             return SplitPipeline::new(node, c, lines, routes).submit_by_slot(client);
         }
-        let rounds = runs(&routes).count();
-        if is_routed
-            && takes_locks
-            && rounds > TRANSACTION_ROUNDS
+        // Reads of hosted shards take one round and no locks.
+        if !is_routed || !writes && !lacks_logs {
+            return quorate_txn::execute_batch(node.gateway.clone(), client, as_batch(c, &lines), !writes);
+        }
+        let pipeline = Routed { client, lines, routes, writes, needs_isolation };
+        if writes || runs(&pipeline.routes).count() <= TRANSACTION_ROUNDS {
+            return pipeline.submit();
+        }
+        let (gateway, batch) = (node.gateway.clone(), as_batch(c, &pipeline.lines));
+        spawn_local(async move {
+            if !quorate_txn::try_reads(gateway, pipeline.client.clone(), batch).await {
+                pipeline.submit();
+            }
+        });
+    }
+}
+
+fn as_batch(connection: &Connection, lines: &CommandBuffer) -> BatchBuilder {
+    let mut batch = BatchBuilder::new();
+    lines.iter().for_each(|(db, args)| _ = batch.command_by(connection.user(), db, &args));
+    batch
+}
+
+/// A batch over several shards whose commands each need one of them.
+struct Routed {
+    client: Rc<Interleaver>,
+    lines: CommandBuffer,
+    routes: Vec<Route>,
+    writes: bool,
+    needs_isolation: bool,
+}
+
+impl Routed {
+    /// Submits it under shared locks, run by run, or as a transaction. Transactions on the same keys run one after the other.
+    fn submit(self) {
+        let Self { client, lines, routes, writes, needs_isolation } = self;
+        let (node, c) = (&client.node.clone(), &client.connection.clone());
+        let (rounds, in_flight) = (runs(&routes).count(), Rc::strong_count(&node.cross_shard_pipelines) - 1);
+        if rounds > TRANSACTION_ROUNDS
             && !needs_isolation
             && lines.bytes() <= 2 * BATCH_BYTES_MAX
             && node.replica.with_keyspace(Keyspace::grants_shared_locks)
         {
             return SplitPipeline::new(node, c, lines, routes).submit_with_shared_locks(client);
         }
-        if is_routed && takes_locks && rounds <= TRANSACTION_ROUNDS * in_flight {
+        if rounds <= TRANSACTION_ROUNDS * in_flight {
             return SplitPipeline::new(node, c, lines, routes).submit_in_order(client);
         }
-        let mut batch = BatchBuilder::new();
-        lines.iter().for_each(|(db, args)| _ = batch.command_by(c.user(), db, &args));
-        quorate_txn::execute_batch(node.gateway.clone(), client, batch, !writes);
+        quorate_txn::execute_batch(node.gateway.clone(), client, as_batch(c, &lines), !writes);
     }
 }
 

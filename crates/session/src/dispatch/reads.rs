@@ -5,7 +5,7 @@ use std::rc::Rc;
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch::BatchBuilder;
 use quorate_keyspace::command::{Command, Flags, Group, Props, lookup};
-use quorate_keyspace::{Keyspace, Random, ReadOutcome, ShardSet};
+use quorate_keyspace::{Keyspace, Random, ReadOutcome, ShardSet, SlotMap};
 use quorate_replica::{Client, EncodedCommands, Replica};
 
 use super::{Dispatch, State};
@@ -75,23 +75,31 @@ impl State {
             && shards.opened()[shard].read_inline(read) > 0
     }
 
-    /// The same for a run of `count` quick reads. Returns the number executed.
-    pub(super) fn try_inline_run(&self, run: &EncodedCommands, count: usize) -> usize {
+    /// The same for a run of `count` quick reads, which `routes` has assigned to one log. Returns the number executed.
+    pub(super) fn try_inline_run(
+        &self,
+        run: &EncodedCommands,
+        count: usize,
+        log: usize,
+        routes: Option<&SlotMap>,
+    ) -> usize {
         if !self.may_read_inline() {
             return 0;
         }
-        self.node.replica.read_inline(|k, now_ms, seed| {
+        self.connection.in_flight.route(Lane::Reads, log);
+        self.replica().read_inline(|k, now_ms, seed| {
             self.connection.stats.restart_timer();
-            let mut keys = run.read_keys();
+            let (mut keys, has_all_keys) = (run.read_keys(), k.has_all_keys_of(routes));
             let executed = run.reads().zip(0_usize..).take_while(|(args, n)| {
                 if n.is_multiple_of(GROUP) && count > 1 {
                     k.prefetch(keys.by_ref().take(GROUP));
                 }
                 // A short pipeline is not split, so that its replies share a write.
                 self.inline_bytes.get() < 2 * INLINE_STEP_BYTES
+                    && (has_all_keys || !k.cannot_serve_read(args))
                     && self.execute_inline(k, args, now_ms, Random::for_command(seed, *n as u64, 0))
             });
-            if k.is_divided() { 0 } else { executed.count() }
+            executed.count()
         })
     }
 
@@ -118,6 +126,11 @@ impl State {
             Some(ShardSet::One(shard)) => &shards.opened()[shard],
             _ => &self.node.replica,
         };
+        // The leader of a log that this node lacks executes the request. Log 0 has the same commands and all scripts.
+        if replica.is_non_hosting() {
+            let is_forwarded = |k: &Keyspace| k.level().answers_remote_calls && k.only_reads(command, args);
+            return !replica.reads_through_log() && self.node.replica.with_keyspace(is_forwarded);
+        }
         // The leader chooses what to evict, and learns of a follower's accesses only through the log.
         replica.with_keyspace(|k| {
             k.only_reads(command, args) && (!k.policy().tracks_access() || replica.leads())

@@ -276,6 +276,10 @@ pub(crate) fn run(plan: Plan) -> Report {
         if plan.seed % 4 == 1 {
             settings = settings.with("shard-groups", "2");
         }
+        // The values of the workloads are small. With this limit, they are remote keys all the same.
+        if !plan.seed.is_multiple_of(5) {
+            settings = settings.with("fetch-value-max", ["0", "150"][plan.seed as usize / 5 % 2]);
+        }
         settings.learners = plan.nodes - 3;
         settings.zones = if plan.seed.is_multiple_of(3) { vec!["a", "b", "c"] } else { Vec::new() };
     }

@@ -23,6 +23,10 @@ pub(super) const SHARDING: &[Parameter] = &[
         "Sets the size of the largest value that slot migration moves. A larger value stays pinned in its shard, because moving it \
          would block the clients of both shards. It is moved once it shrinks or this limit is raised.",
     ),
+    cluster("fetch-value-max", bytes(0, 256 * MB), "16kb").doc(
+        "Sets the size of the largest value that a cross-shard command copies from a log that its node does not host. The leader of \
+         that log executes the commands on larger values, which takes [further round trips](../operations/placement.md#commands-on-a-non-hosting-node).",
+    ),
     cluster("balance-after", seconds(0, INT_MAX), "600").doc(
         "Sets how long a shard must have had too much of the load or data before slots are rebalanced automatically. 0 disables \
          automatic rebalancing.",

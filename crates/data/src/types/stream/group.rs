@@ -87,6 +87,23 @@ impl Group {
         }
     }
 
+    /// A copy with only these pending entries, their owners, and `consumer` if it exists. `None` if an entry is not pending.
+    #[must_use]
+    pub fn excerpt(&self, consumer: &[u8], ids: &std::collections::BTreeSet<StreamId>) -> Option<Self> {
+        let pending: Vec<&Pending> = ids.iter().map(|id| self.pending(*id)).collect::<Option<_>>()?;
+        let owners = pending.iter().filter_map(|pending| pending.owner.as_deref());
+        let mut names: Vec<&[u8]> = owners.chain(self.consumer(consumer).map(Consumer::name)).collect();
+        names.sort_unstable();
+        names.dedup();
+
+        let owner_of =
+            |pending: &Pending| pending.owner.as_deref().and_then(|name| names.binary_search(&name).ok());
+        let pending =
+            pending.into_iter().map(|pending| (pending.clone(), owner_of(pending).unwrap_or(0))).collect();
+        let consumers = names.iter().map(|name| self.consumer(name).cloned()).collect::<Option<_>>()?;
+        Self::from_parts(&self.name, self.last_id, self.entries_read, consumers, pending)
+    }
+
     /// Builds a group from consumers sorted by name and pending entries sorted by ID. Each owned entry comes with the index of its
     /// consumer. `None` if the order or an index is wrong.
     pub fn from_parts(

@@ -164,7 +164,7 @@ fn validate_steps(mut steps: &[u8]) -> Outcome {
 impl Keyspace {
     /// Executes steps at the transaction's time, within the current command. They were admitted before the commit, so nothing rejects them
     /// now (R28).
-    pub(crate) fn execute_steps(&mut self, tid: TxnId, time_ms: u64, mut steps: &[u8]) {
+    pub(crate) fn execute_steps(&mut self, tid: TxnId, time_ms: u64, steps: &[u8]) {
         let log_ms = self.meta.time_ms.max(time_ms);
         self.date_changes(
             if is_injected(Bug::HistoryUsesParticipantTime) { log_ms } else { time_ms },
@@ -180,7 +180,7 @@ impl Keyspace {
         let (before_ms, caller) = (self.meta.time_ms, self.caller);
         let (before, stood_still) = (self.queue_time(), self.timers_suspended());
         let lacks = (self.memory_short, self.few_replicas);
-        (self.meta.time_ms, self.caller) = (time_ms, NODE_USER);
+        self.meta.time_ms = time_ms;
         if is_injected(Bug::ParticipantUsesOwnTime) {
             self.meta.time_ms = before_ms;
         }
@@ -188,6 +188,18 @@ impl Keyspace {
             (lacks.0 && is_injected(Bug::ParticipantRejectsCommit), false);
         self.events.cdc.participant_lacks_memory = lacks.0;
         let enforcement = std::mem::replace(&mut self.budget.enforcement, Enforcement::Committed);
+        self.execute_step_lines(steps);
+        (self.meta.time_ms, self.caller) = (before_ms.max(time_ms), caller);
+        (self.memory_short, self.few_replicas) = lacks;
+        self.budget.enforcement = enforcement;
+        self.events.cdc.participant_lacks_memory = false;
+        self.fire_skipped_timers(before, stood_still);
+        self.date_changes(log_ms, log_ms);
+    }
+
+    /// Executes the command lines of steps, at the current time and within the current command.
+    pub(in crate::command) fn execute_step_lines(&mut self, mut steps: &[u8]) {
+        self.caller = NODE_USER;
         while let Ok(Some(step)) = take_step(&mut steps) {
             if let [BY, user] = step.args[..] {
                 self.caller = number(user).unwrap_or(NODE_USER);
@@ -209,11 +221,5 @@ impl Keyspace {
             self.flush_captures();
             self.meta.last_token = self.meta.last_token.max(last_token);
         }
-        (self.meta.time_ms, self.caller) = (before_ms.max(time_ms), caller);
-        (self.memory_short, self.few_replicas) = lacks;
-        self.budget.enforcement = enforcement;
-        self.events.cdc.participant_lacks_memory = false;
-        self.fire_skipped_timers(before, stood_still);
-        self.date_changes(log_ms, log_ms);
     }
 }

@@ -77,6 +77,10 @@ pub(crate) struct LookupStats {
 }
 
 impl LookupStats {
+    pub(super) fn of(hits: u64, misses: u64) -> Self {
+        Self { hits: hits.into(), misses: misses.into(), last: Cell::default() }
+    }
+
     fn record(&self, key: &[u8], found: bool) {
         if self.last.replace(Some(key.as_ptr())) != Some(key.as_ptr()) {
             let counter = if found { &self.hits } else { &self.misses };

@@ -6,6 +6,7 @@
 //! | `charge` | charges the command for its work and its memory |
 //! | `context` | what a handler can access |
 //! | `meter`, `panic_isolation` | statistics; a panic fails only its command |
+//! | `remote` | commands of a cross-shard transaction on large values of other nodes |
 //! | `searches` | passes the searches of a read-only transaction or script to the node |
 //! | `view_keys`, `speculation` | execution in a read view, and on copies of keys |
 
@@ -15,6 +16,7 @@ pub(crate) mod execute;
 mod isolated;
 pub(crate) mod meter;
 pub(crate) mod panic_isolation;
+mod remote;
 pub(crate) mod searches;
 pub(crate) mod speculation;
 pub(crate) mod view_keys;
@@ -68,6 +70,11 @@ impl Keyspace {
         call: Call<'_>,
         reply: &mut Reply<'_>,
     ) -> Executed {
+        if self.access_set.is_some()
+            && let Some(executed) = self.invoke_remote(command, &call, reply)
+        {
+            return executed;
+        }
         match self.charge_command(command, call.db, call.args, reply) {
             Ok(before) => {
                 let executed = self.invoke_charged(command, call, reply);

@@ -14,6 +14,7 @@ use super::{cache_leases, job_queues};
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
 use crate::command::types::blocking::parse_timeout_ms;
+use crate::command::{Change, Command, Props, resolve_logged};
 use crate::state::blocked_clients::{BlockRequest, BlockedOn};
 use crate::state::cache_leases::CacheLease;
 use crate::state::events::NotifyFlags;
@@ -134,6 +135,21 @@ impl Keyspace {
         let token = self.own_token((self.meta.last_token + 1).max(self.meta.time_ms * 1000));
         self.meta.last_token = token;
         token
+    }
+
+    /// Whether a command of a transaction names an invalid fencing token, or a position that its subscriber has left.
+    pub(crate) fn lacks_claim_for(&mut self, db: usize, command: &Command, args: &[&[u8]]) -> bool {
+        if command.effects.change == Change::AdvanceGroup {
+            let [_, _, key, ..] = args else { return false };
+            return self.level().supports_once
+                && !self
+                    .has_remote_claim(db, key, args)
+                    .unwrap_or_else(|| self.is_subscriber_position(db, args));
+        }
+        let [_, key, token, ..] = args else { return false };
+        command.has(Props::CHECKS_TOKEN)
+            && resolve_logged(args, self.level()).is_ok()
+            && !self.has_remote_claim(db, key, args).unwrap_or_else(|| self.is_token_valid(db, key, token))
     }
 
     /// Whether `token` currently holds the lock, the cache lease, or a job of the queue at this key.

@@ -9,10 +9,12 @@
 //!              ─▶ the reply, and the writes for each shard ─▶ clear
 //! ```
 //!
-//! `analysis` finds the keys that commands name. `remote_read` fetches keys from a shard that this node does not host.
+//! `analysis` finds the keys that commands name. `remote_read` fetches small values from a shard that this node does not host, and
+//! `remote_calls` executes commands on the large ones.
 //! `view_reads` executes the reads of `QUORATE SNAPSHOT`, and `search_reads` the transactions and scripts that search.
 
 pub(crate) mod analysis;
+mod remote_calls;
 pub(crate) mod remote_read;
 mod search_reads;
 #[cfg(test)]
@@ -67,6 +69,7 @@ pub struct Workspace {
     payload: Vec<u8>,
     needs: Needs,
     is_pipeline: bool,
+    is_single_command: bool,
     loaded: Loaded,
 }
 
@@ -93,6 +96,8 @@ pub struct RunResult {
     pub missing: Vec<Vec<u8>>,
     /// The run depends on all keys. There is no reply yet: lock all shards, load them if required, and run again.
     pub needs_all: Option<AllKeys>,
+    /// The run needs answers or values for its [`RemoteKeys`](crate::RemoteKeys). There is no reply yet: get them and run again.
+    pub needs_remote: bool,
     /// The writes exceed their limit. There is no reply, and nothing to commit.
     pub is_too_large: bool,
     /// A command blocks on a key. It has neither replied nor changed anything.
@@ -118,7 +123,7 @@ impl RunResult {
     /// Whether the run had everything it needed, so that its result is valid.
     #[must_use]
     pub fn is_complete(&self) -> bool {
-        self.missing.is_empty() && self.needs_all.is_none() && !self.is_too_large
+        self.missing.is_empty() && self.needs_all.is_none() && !self.needs_remote && !self.is_too_large
     }
 }
 
@@ -136,7 +141,14 @@ impl Workspace {
         keyspace.set_interest(Interest { messages: true, keys: true });
         keyspace.access_set = Some(Box::default());
         let payload = BatchBuilder::new().finish(&Header::default());
-        Self { keyspace, payload, needs: Needs::default(), is_pipeline: false, loaded: Loaded::default() }
+        Self {
+            keyspace,
+            payload,
+            needs: Needs::default(),
+            is_pipeline: false,
+            is_single_command: false,
+            loaded: Loaded::default(),
+        }
     }
 
     /// Resets the workspace for these commands or transactions, which may start with `\0listeners`. Watched keys are checked elsewhere.
@@ -144,6 +156,7 @@ impl Workspace {
         self.clear();
         self.needs = Needs::of(elements);
         self.is_pipeline = elements.iter().filter(|element| !is_internal(element)).count() > 1;
+        self.is_single_command = matches!(elements, [Element::Command { .. }]) && !self.needs.has_scripts;
         let numbers = self.needs.numbers(&slot_map);
         self.access_set().begin(slot_map, numbers);
         let mut batch = BatchBuilder::with_buffer(std::mem::take(&mut self.payload));
@@ -151,7 +164,7 @@ impl Workspace {
         self.payload = batch.finish(&Header::default());
     }
 
-    /// Loads a key from its shard, in all databases, or records that it does not exist.
+    /// Loads a key from its shard, in all databases, or records that it does not exist. Of a remote key it loads no value.
     pub fn load(&mut self, shard: &Keyspace, key: &[u8]) {
         if !self.access_set().mark_loaded(key) {
             return;
@@ -159,8 +172,9 @@ impl Workspace {
         let (number, hash) = (self.access_set().slot_map.shard_of(key), shard.hash(key));
         let into_key = shard.events.cdc.captures.iter().filter(|capture| *capture.key == *key);
         self.access_set().captures.extend(into_key.cloned());
+        let is_local = self.access_set().remote.get(key).is_none();
         let loaded = &mut self.loaded;
-        for (db, database) in shard.databases.iter().enumerate() {
+        for (db, database) in shard.databases.iter().enumerate().filter(|_| is_local) {
             if !database.table.is_empty() {
                 loaded.records.extend(database.table.get(hash, key).map(|record| (db, hash, record.clone())));
             }
@@ -227,8 +241,12 @@ impl Workspace {
             };
         }
         self.prepare(coordinator, header);
+        let has_remote_keys = !self.access_set().remote.is_empty();
+        if has_remote_keys && !self.has_answers_for(header) {
+            return RunResult { needs_remote: true, ..RunResult::default() };
+        }
         let mut slept_ms = 0;
-        if self.needs.has_undeclared_keys || self.needs.has_locals {
+        if self.needs.has_undeclared_keys || self.needs.has_locals || has_remote_keys {
             // Do a dry run first, so that statistics and the session are not affected while keys are missing.
             let ran = self.apply(coordinator, &mut NoHost, &mut 0);
             if !ran.is_complete() {
@@ -313,7 +331,12 @@ impl Workspace {
                 .map(|words| words.iter().map(|word| word.to_vec()).collect());
             Some(BlockedCommand { timeout_ms, line, keys, kind: client.kind })
         });
+        let is_single_command = self.is_single_command;
         let access_set = self.access_set();
+        if access_set.end_run(is_single_command) {
+            // The keys that it lacks may follow from wrong guesses.
+            return RunResult { needs_remote: true, ..RunResult::default() };
+        }
         let (missing, needs_all) = access_set.take_missing();
         let missing: Vec<Vec<u8>> = missing.into_iter().map(Vec::from).collect();
         let steps = std::mem::take(&mut access_set.steps);
@@ -323,6 +346,7 @@ impl Workspace {
         RunResult {
             missing,
             needs_all,
+            needs_remote: false,
             is_too_large,
             blocked: waits,
             steps: if counts { steps } else { BTreeMap::new() },

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use super::analysis::Needs;
 use crate::entry::batch::Element;
 use crate::state::keyspace::{Keyspace, Meta};
+use crate::state::remote_keys::messages::LargeValue;
 use crate::state::slot_map::SlotMap;
 use crate::state::table::Record;
 
@@ -36,6 +37,64 @@ impl RemoteRead {
 }
 
 impl Keyspace {
+    /// Like [`Self::remote_read`], but leaves out the keys whose values exceed `value_bytes_max`, and lists them. `time_ms` is the time of the
+    /// transaction.
+    #[must_use]
+    pub fn remote_read_of_small(
+        &self,
+        mut wanted: RemoteRead,
+        value_bytes_max: usize,
+        time_ms: u64,
+    ) -> Option<(Vec<u8>, Vec<LargeValue>)> {
+        let mut large = Vec::new();
+        if let Some(keys) = &mut wanted.keys {
+            keys.retain(|key| {
+                let bytes = self.bytes_in_all_databases(key);
+                large.extend((bytes > value_bytes_max).then(|| self.large_value(key, bytes, time_ms)));
+                bytes <= value_bytes_max
+            });
+        }
+        Some((self.remote_read(&wanted)?, large))
+    }
+
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a transaction has the same result wherever its values are"
+    )]
+    fn bytes_in_all_databases(&self, key: &[u8]) -> usize {
+        let hash = self.hash(key);
+        self.databases
+            .iter()
+            .filter_map(|database| database.table.get(hash, key))
+            .map(Record::memory_bytes)
+            .sum()
+    }
+
+    fn large_value(&self, key: &[u8], bytes: usize, time_ms: u64) -> LargeValue {
+        let databases = 0..self.databases();
+        let is_full = |db: &usize| self.full_captures(*db).any(|capture| *capture.key == *key);
+        LargeValue {
+            key: key.to_vec(),
+            shard: self.shard(),
+            bytes,
+            has_expired_data: databases.clone().any(|db| self.has_expired_data(db, key, time_ms)),
+            is_full_in: databases.filter(is_full).collect(),
+        }
+    }
+
+    /// Adds the keys of an earlier remote read of the same shard to this one. They must not have changed in between.
+    pub fn add_earlier_read(&mut self, mut earlier: Self) {
+        // The earlier read may have many more keys.
+        std::mem::swap(&mut self.databases, &mut earlier.databases);
+        for (database, newer) in self.databases.iter_mut().zip(&earlier.databases) {
+            for (hash, record) in newer.table.iter_from(0) {
+                database.remove(hash, record.key.as_bytes());
+                database.insert(hash, record.clone());
+            }
+        }
+        earlier.meta.leases.iter().for_each(|((db, key), lease)| self.meta.leases.put(*db, key, *lease));
+    }
+
     /// A snapshot with only the requested data. `None` if it is too large.
     #[must_use]
     #[expect(clippy::disallowed_methods, reason = "it limits a message between two nodes")]

@@ -5,6 +5,7 @@
 
 use bytes::Bytes;
 use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::batch::only_element;
 use quorate_keyspace::command::{Props, has_props};
 use quorate_keyspace::{Keyspace, Random, ReadOutcome};
 use serde::{Deserialize, Serialize};
@@ -14,6 +15,7 @@ use tokio::task::spawn_local;
 use super::messages::ToHost;
 use super::recorded_replies::RecordedReply;
 use crate::read::read_index::Read;
+use crate::replica::apply::script_log;
 use crate::replica::{Inner, Replica};
 use crate::transport::messages::ReadIndex;
 use crate::write::command_buffer;
@@ -30,33 +32,71 @@ pub(super) struct ForwardedReads {
     callers: Vec<(u64, bool)>,
 }
 
+/// The read-only scripts and transactions of a batch, each with the number of commands before it.
+pub(super) type ForwardedElements = Vec<(usize, Bytes)>;
+
 /// The leader's applied index and time, and the replies to the first reads.
 type Response = (ReadIndex, Vec<RecordedReply>);
 
 impl ForwardedReads {
-    fn execute(&self, state: &Keyspace, now_ms: u64, seed: u64) -> Response {
+    fn execute(&self, elements: &[(usize, Bytes)], state: &Keyspace, now_ms: u64, seed: u64) -> Response {
         let (mut lines, mut room, mut replies) = (&self.lines[..], REPLIES_BYTES_MAX, Vec::new());
-        for (number, &(user, touches)) in (seed..).zip(&self.callers) {
-            if !command_buffer::has_command(lines) {
-                break;
-            }
-            let (db, args, rest) = command_buffer::take(lines);
-            if state.cannot_serve_read(&args) && !is_injected(Bug::ForwardedReadIgnoresLock) {
-                break;
-            }
-            let (seed, mut outcome) = (Random::for_command(now_ms, number, state.index()), ReadOutcome::Done);
-            let mut read = || {
-                RecordedReply::record(room, &mut |reply| {
-                    outcome = state.read_as_user(user, db, &args, now_ms, seed, reply);
-                })
-            };
-            let is_touching = touches || has_props(args[0], Props::TOUCHES);
-            let recorded = if is_touching { read() } else { state.without_touch(read) };
-            let (Ok(reply), ReadOutcome::Done) = (recorded, outcome) else { break };
-            (lines, room) = (rest, room - reply.len());
+        let (mut elements, mut commands) = (elements.iter().peekable(), 0);
+        for number in seed.. {
+            let read =
+                Forwarded { state, now_ms, seed: Random::for_command(now_ms, number, state.index()), room };
+            let reply =
+                match (elements.next_if(|(before, _)| *before == commands), self.callers.get(commands)) {
+                    (Some((_, payload)), _) => read.element(payload),
+                    (None, Some(&(user, touches))) if command_buffer::has_command(lines) => {
+                        let (db, args, rest) = command_buffer::take(lines);
+                        (lines, commands) = (rest, commands + 1);
+                        read.command(user, touches, db, &args)
+                    }
+                    _ => None,
+                };
+            let Some(reply) = reply else { break };
+            room -= reply.len();
             replies.push(reply);
         }
         (ReadIndex { index: state.index(), now_ms }, replies)
+    }
+}
+
+/// The execution of one read. Its result is `None` if it must go through the log.
+struct Forwarded<'a> {
+    state: &'a Keyspace,
+    now_ms: u64,
+    seed: u64,
+    /// The most bytes of its reply.
+    room: usize,
+}
+
+impl Forwarded<'_> {
+    fn command(&self, user: u64, touches: bool, db: usize, args: &[&[u8]]) -> Option<RecordedReply> {
+        let &Self { state, now_ms, seed, room } = self;
+        if state.cannot_serve_read(args) && !is_injected(Bug::ForwardedReadIgnoresLock) {
+            return None;
+        }
+        let mut outcome = ReadOutcome::Done;
+        let mut read = || {
+            RecordedReply::record(room, &mut |reply| {
+                outcome = state.read_as_user(user, db, args, now_ms, seed, reply);
+            })
+        };
+        let is_touching = touches || has_props(args[0], Props::TOUCHES);
+        let recorded = if is_touching { read() } else { state.without_touch(read) };
+        recorded.ok().filter(|_| outcome == ReadOutcome::Done)
+    }
+
+    fn element(&self, payload: &[u8]) -> Option<RecordedReply> {
+        let mut logged = None;
+        let recorded = RecordedReply::record(self.room, &mut |reply| {
+            logged = self.state.read_element(&only_element(payload), self.now_ms, self.seed, reply);
+        });
+        let recorded = recorded.ok()?;
+        logged?.iter().for_each(script_log::report);
+        Some(recorded)
     }
 }
 
@@ -80,19 +120,23 @@ impl Replica {
     /// Sends the oldest batch of reads to the leader, unless it is in flight. Two batches could overtake each other.
     pub(in crate::replica) fn forward_reads(&self, inner: &mut Inner) {
         let Some((number, batch)) = inner.reads.start_oldest(inner.keyspace.index()) else { return };
-        // A script or a transaction goes through the log, and takes the later reads of its client along.
-        let items = batch.items.iter().take_while(|item| !matches!(item, Read::Element(..)));
-        let callers = items.filter_map(|item| match item {
-            Read::Command(client) => Some((client.user(), client.touches())),
-            Read::Element(..) | Read::Local(..) | Read::Elsewhere(..) => None,
-        });
-        let reads = ForwardedReads {
-            lines: Bytes::copy_from_slice(&batch.lines[batch.done..]),
-            callers: callers.collect(),
-        };
+        // Below cluster version 9, a script or a transaction goes through the log, and takes the later reads of its client along.
+        let (mut callers, mut elements) = (Vec::new(), ForwardedElements::new());
+        for item in &batch.items {
+            match item {
+                Read::Command(client) => callers.push((client.user(), client.touches())),
+                Read::Element(..) if !inner.keyspace.level().answers_remote_calls => break,
+                Read::Element(_, payload) => elements.push((callers.len(), Bytes::copy_from_slice(payload))),
+                Read::Local(..) | Read::Elsewhere(..) => {}
+            }
+        }
+        let reads = ForwardedReads { lines: Bytes::copy_from_slice(&batch.lines[batch.done..]), callers };
         let this = self.clone();
         spawn_local(async move {
-            let request = |id| ToHost::Read(id, reads.clone());
+            let request = |id| match elements.is_empty() {
+                true => ToHost::Read(id, reads.clone()),
+                false => ToHost::ReadWithElements(id, reads.clone(), elements.clone()),
+            };
             let response =
                 this.request_from_leader::<Response>(this.consensus().timing.write_timeout, request);
             let (index, replies) = response.await.ok().flatten().unzip();
@@ -105,18 +149,27 @@ impl Replica {
         });
     }
 
-    /// On the leader: executes the reads of a non-hosting node. Returns `None` without a quorum.
-    pub(super) async fn serve_reads(&self, reads: ForwardedReads) -> Option<Bytes> {
+    /// Waits until this node has applied a read index, and returns the leader's time. Returns `None` without a quorum.
+    pub(super) async fn until_read_index(&self) -> Option<u64> {
         let (sender, is_current) = oneshot::channel();
         self.after_read_index(0, Box::new(move |now_ms| _ = sender.send(now_ms)));
+        is_current.await.ok()
+    }
+
+    /// On the leader: executes the reads of a non-hosting node. Returns `None` without a quorum.
+    pub(super) async fn serve_reads(
+        &self,
+        reads: ForwardedReads,
+        elements: ForwardedElements,
+    ) -> Option<Bytes> {
         let now_ms = match is_injected(Bug::ForwardedReadSkipsReadIndex) {
-            false => is_current.await.ok()?,
+            false => self.until_read_index().await?,
             true => self.consensus().clock().now_ms(),
         };
         let seed = self.seed() >> 1;
         Some(
             self.with_keyspace_on_executor(move |state| {
-                crate::codec::encode(&reads.execute(state, now_ms, seed))
+                crate::codec::encode(&reads.execute(&elements, state, now_ms, seed))
             })
             .await,
         )

@@ -2,6 +2,7 @@
 //! streams replies and events to them (R42, R43).
 
 use std::collections::{BTreeMap, VecDeque};
+use std::pin::Pin;
 use std::rc::Rc;
 use std::time::Duration;
 
@@ -285,6 +286,15 @@ impl Replica {
             reported: (index, Instant::now()),
         };
         self.accept_subscription(non_hosting, subscription);
+        let respond = |number: u64, answer: Pin<Box<dyn Future<Output = Option<Bytes>>>>| {
+            let (this, remote_requests) = (self.clone(), remote_requests.clone());
+            spawn_local(async move {
+                let Some(answer) = answer.await else { return };
+                this.with_subscription(non_hosting, &remote_requests, |subscription| {
+                    subscription.push(&ToNonHost::Response(number, answer))
+                });
+            });
+        };
         while let Some(Ok(message)) = rx.recv().await.map(|bytes| decode(&bytes)) {
             self.consensus().host_state.note_non_hosting(non_hosting);
             let (this, remote_requests) = (self.clone(), remote_requests.clone());
@@ -308,18 +318,21 @@ impl Replica {
                     };
                     self.on_executor(answer).await;
                 }
-                ToHost::Read(number, reads) => drop(spawn_local(async move {
-                    let Some(answer) = this.serve_reads(reads).await else { return };
-                    this.with_subscription(non_hosting, &remote_requests, |subscription| {
-                        subscription.push(&ToNonHost::Response(number, answer))
-                    });
-                })),
-                ToHost::RemoteRequest(number, request) => drop(spawn_local(async move {
-                    let answer = remote_requests.run(&this, request).await;
-                    this.with_subscription(non_hosting, &remote_requests, |subscription| {
-                        subscription.push(&ToNonHost::Response(number, answer))
-                    });
-                })),
+                ToHost::Read(number, reads) => {
+                    respond(number, Box::pin(async move { this.serve_reads(reads, Vec::new()).await }))
+                }
+                ToHost::ReadWithElements(number, reads, elements) => {
+                    respond(number, Box::pin(async move { this.serve_reads(reads, elements).await }))
+                }
+                ToHost::CurrentQuery(number, query) => {
+                    respond(number, Box::pin(async move { this.serve_current_query(query).await }))
+                }
+                ToHost::Calls(number, calls) => {
+                    respond(number, Box::pin(async move { Some(encode(&this.serve_calls(calls).await?)) }))
+                }
+                ToHost::RemoteRequest(number, request) => {
+                    respond(number, Box::pin(async move { Some(remote_requests.run(&this, request).await) }))
+                }
             }
         }
     }

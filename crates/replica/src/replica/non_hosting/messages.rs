@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use quorate_keyspace::{BlockedId, DatabaseStats, GatewayCursor, Keyspace, Position};
+use quorate_keyspace::{BlockedId, DatabaseStats, GatewayCursor, Keyspace, Position, RemoteCalls};
 use serde::{Deserialize, Serialize};
 
-use super::forwarded_reads::ForwardedReads;
-use super::queries::Query;
+use super::forwarded_reads::{ForwardedElements, ForwardedReads};
+use super::queries::{CurrentQuery, Query};
 use super::recorded_replies::{Recording, WireEvent};
 use super::remote_requests::RemoteRequest;
 use crate::raft::consensus::RaftView;
@@ -26,6 +26,10 @@ pub(super) enum ToHost {
     RemoteRequest(u64, RemoteRequest),
     /// Since cluster version 7.
     Read(u64, ForwardedReads),
+    /// This and the following ones since cluster version 9. The reads include these scripts and transactions.
+    ReadWithElements(u64, ForwardedReads, ForwardedElements),
+    CurrentQuery(u64, CurrentQuery),
+    Calls(u64, RemoteCalls),
 }
 
 #[derive(Serialize, Deserialize)]

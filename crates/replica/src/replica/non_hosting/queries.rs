@@ -1,16 +1,20 @@
 //! Queries of a shard's state that work on any node. They see a state at least as new as this node has seen.
 
 use bytes::Bytes;
+use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch::only_element;
 use quorate_keyspace::{
-    BlockedOn, CommandError, JobStatus, Keyspace, ReadOutcome, RemoteRead, Reply, SlotMap, TxnId, Weights,
+    BlockedOn, CommandError, JobStatus, KeyVersion, Keyspace, LargeValue, ReadOutcome, RemoteAnswers,
+    RemoteCalls, RemoteRead, Reply, SlotMap, TxnId, Weights,
 };
 use quorate_resp::Protocol;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::messages::ToHost;
-use crate::codec::encode;
+use crate::codec::{decode, encode};
 use crate::replica::Replica;
+use crate::write::outbox::Failure;
 
 /// Defines each query as a method of [`Replica`], which a non-hosting node forwards to the leader. The order is part of the wire format, so
 /// add new queries at the end.
@@ -114,5 +118,92 @@ queries! {
     /// The transactions that have a lock, each with its coordinator shard.
     Locks: fn locks(state) -> Vec<(TxnId, u64)> {
         state.stale_locks(u64::MAX)
+    }
+
+    /// A remote read that leaves out the values above a size, and lists their keys. It needs cluster version 9.
+    ReadSmall: fn read_small(state, wanted: RemoteRead, value_bytes_max: usize, time_ms: u64) -> Option<SmallValues> {
+        let (snapshot, large) = state.remote_read_of_small(wanted, value_bytes_max, time_ms)?;
+        Some((snapshot.into(), large))
+    }
+}
+
+/// A snapshot with the small values of some keys, and the keys with larger ones.
+type SmallValues = (Bytes, Vec<LargeValue>);
+
+/// A query that the leader answers behind a read index, since cluster version 9.
+#[derive(Clone, Serialize, Deserialize)]
+pub(super) enum CurrentQuery {
+    Read(RemoteRead, usize, Vec<(usize, Vec<u8>)>),
+    AreUnchanged(Vec<KeyVersion>, u64),
+}
+
+impl CurrentQuery {
+    fn answer(self, state: &Keyspace) -> Bytes {
+        match self {
+            Self::Read(wanted, value_bytes_max, keys) => encode(&(
+                read_small(state, wanted, value_bytes_max, state.time_ms()),
+                state.key_versions(keys),
+            )),
+            Self::AreUnchanged(versions, now_ms) => {
+                encode(&versions.iter().all(|seen| state.is_entirely_unchanged(seen, now_ms)))
+            }
+        }
+    }
+}
+
+impl Replica {
+    /// Like [`Self::read_small`] behind a read index, together with the versions of these keys.
+    pub async fn read_current(
+        &self,
+        wanted: RemoteRead,
+        value_bytes_max: usize,
+        keys: Vec<(usize, Vec<u8>)>,
+    ) -> Result<(Option<SmallValues>, Vec<KeyVersion>), CommandError> {
+        self.query_current(CurrentQuery::Read(wanted, value_bytes_max, keys)).await
+    }
+
+    /// Whether keys are unlocked and unchanged behind a read index, and none expires by `now_ms`.
+    pub async fn are_current(&self, versions: Vec<KeyVersion>, now_ms: u64) -> Result<bool, CommandError> {
+        self.query_current(CurrentQuery::AreUnchanged(versions, now_ms)).await
+    }
+
+    async fn query_current<T: DeserializeOwned>(&self, query: CurrentQuery) -> Result<T, CommandError> {
+        let message = |number| ToHost::CurrentQuery(number, query.clone());
+        if self.is_non_hosting()
+            && let Some(answer) =
+                self.request_from_leader(self.consensus().timing.write_timeout, message).await?
+        {
+            return Ok(answer);
+        }
+        let answer = self.serve_current_query(query).await.and_then(|answer| decode(&answer).ok());
+        answer.ok_or_else(|| Failure::NoQuorum.error())
+    }
+
+    /// Returns `None` without a quorum, and if this node has stopped hosting the shard.
+    pub(super) async fn serve_current_query(&self, query: CurrentQuery) -> Option<Bytes> {
+        if !is_injected(Bug::RemoteCheckSkipsReadIndex) {
+            self.until_read_index().await?;
+        }
+        self.with_keyspace_on_executor(|state| (!state.is_metadata_only()).then(|| query.answer(state))).await
+    }
+
+    /// Has the leader answer the calls of a transaction on its remote keys. It needs cluster version 9.
+    pub async fn answer_calls(&self, calls: RemoteCalls) -> Result<RemoteAnswers, CommandError> {
+        let message = |number| ToHost::Calls(number, calls.clone());
+        if let Some(answers) =
+            self.request_from_leader(self.consensus().timing.write_timeout, message).await?
+        {
+            return Ok(answers);
+        }
+        self.serve_calls(calls).await.ok_or_else(|| Failure::NoQuorum.error())
+    }
+
+    /// Returns `None` if this node has stopped hosting the shard.
+    pub(super) async fn serve_calls(&self, calls: RemoteCalls) -> Option<RemoteAnswers> {
+        let memory = self.memory_stamp();
+        let answer = move |state: &Keyspace| {
+            (!state.is_metadata_only()).then(|| state.answer_remote_calls(&calls, memory))
+        };
+        self.with_keyspace_on_executor(answer).await
     }
 }

@@ -20,7 +20,7 @@ use quorate_inject::{Bug, is_injected};
 use super::participant::put_step;
 use crate::command::patterns::idempotent_retries::put_result_step;
 use crate::command::{self, Command, Flags, Handler, Nested, Props, Split};
-use crate::state::access_set::{AllKeys, CommandMark};
+use crate::state::access_set::{AllKeys, CommandMark, Place};
 use crate::state::cache_leases::DbKey;
 use crate::state::change_capture::Capture;
 use crate::state::events::{KeyspaceEvent, NotifyFlags};
@@ -79,6 +79,7 @@ impl Keyspace {
             token: self.meta.last_token,
             scripts: self.scripts.sources_len(),
             leases: self.meta.leases.mark(),
+            place: Place::Here,
         };
         if let Some(access_set) = &mut self.access_set {
             access_set.take_shards();
@@ -89,14 +90,33 @@ impl Keyspace {
 
     #[cold]
     fn record_step_end(&mut self, db: usize, args: &[&[u8]], seed: u64) {
+        let mark = self.access_set.as_mut().and_then(|set| set.running.last_mut());
+        let place = mark.map_or(Place::Here, |mark| std::mem::replace(&mut mark.place, Place::Here));
+        let is_here = matches!(place, Place::Here);
+        match place {
+            Place::Here => self.put_steps_of_command(db, args, seed),
+            Place::Leader => self.discard_step(),
+            Place::Excerpts(lengths) => {
+                self.put_steps_of_command(db, args, seed);
+                self.repeat_in_later_calls(&lengths);
+                // At the end of a script, the excerpts would be outdated.
+                self.change_separately(Self::flush_captures);
+            }
+        }
+        if let Some(access_set) = &mut self.access_set {
+            access_set.end_remote_command(is_here);
+        }
+    }
+
+    fn put_steps_of_command(&mut self, db: usize, args: &[&[u8]], seed: u64) {
         let emitted = self.events.take_on_workspace();
         let Ok(command) = command::resolve_logged(args, self.level()) else { return self.discard_step() };
+        let Some(access_set) = &mut self.access_set else { return };
         if command.flags.contains(Flags::WRITE) {
             // A write ends the cache leases of all its keys, so touch even those that it did not look up.
             let positions = command.key_positions(args).unwrap_or_default();
-            positions.iter().for_each(|at| _ = self.hash(args[*at]));
+            positions.iter().for_each(|at| access_set.record_key(args[*at]));
         }
-        let Some(access_set) = &mut self.access_set else { return };
         let (touched, Some(begun)) = (access_set.take_shards(), access_set.running.pop()) else { return };
         let publisher = access_set.publisher;
         let done = ExecutedCommand { command, db, args, token: begun.token, seed, events: &emitted };

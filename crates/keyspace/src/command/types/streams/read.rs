@@ -1,5 +1,7 @@
 //! `XREAD` and `XREADGROUP`.
 
+use std::collections::BTreeSet;
+
 use quorate_data::error::CommandError;
 use quorate_data::level::Behaviour;
 use quorate_data::number::parse_i64;
@@ -572,4 +574,61 @@ fn deliver_history(
     }
     reply.close_array(open, found);
     delivery
+}
+
+/// The line of an XREAD or XREADGROUP with only the stream at position `at`.
+pub(crate) fn line_for_one_stream(args: &[&[u8]], at: usize) -> Option<Vec<Vec<u8>>> {
+    let first = streams_position(args)?;
+    let id = args.get(at + (args.len() - first) / 2)?;
+    Some(args[..first].iter().chain([&args[at], id]).map(|word| word.to_vec()).collect())
+}
+
+/// A stream with only what the XREAD or XREADGROUP of `ctx` sees of `stream`, which is its only key.
+pub(crate) fn stream_excerpt(ctx: &ReadCtx<'_>, stream: &Stream) -> Option<Stream> {
+    let in_group = crate::command::named(ctx.args)?.is_write();
+    let Ok(args) = ReadArgs::parse(ctx.args, in_group, ctx.time_ms(), ctx) else {
+        // An empty stream gives the same error, unless the group exists and another argument is wrong.
+        let options = Options::parse(ctx.args, in_group, ctx.time_ms(), ctx.level());
+        let group = options.ok().and_then(|options| stream.group(options.group?.0));
+        return group.is_none().then(Stream::new);
+    };
+    let (mut ids, mut budget, mut excerpt) = (BTreeSet::new(), args.budget, Stream::new());
+    let mut group = None;
+    match (args.group, args.from[0]) {
+        (None, From::After(id)) => {
+            let entries = stream.entries(id_after(id), StreamId::MAX).take(args.count);
+            ids.extend(entries.take_while(|entry| budget.take(Some(entry))).map(|entry| entry.id));
+        }
+        (None, From::New) => return None,
+        (Some(reader), from) => {
+            let (whole, reply) = (stream.group(reader.group)?, &mut Reply::discard());
+            let pending: Vec<StreamId> = match from {
+                From::New => {
+                    let delivery = deliver_new(stream, reader, args.count, &mut budget, ctx.time_ms(), reply);
+                    ids.extend(delivery.new);
+                    delivery.claimed
+                }
+                From::After(id) => {
+                    let own = whole
+                        .consumer(reader.consumer)
+                        .into_iter()
+                        .flat_map(|own| own.pending_from(id_after(id)));
+                    own.take(args.count)
+                        .copied()
+                        .take_while(|id| budget.take(stream.entry(*id).as_ref()))
+                        .collect()
+                }
+            };
+            ids.extend(&pending);
+            group = Some(whole.excerpt(reader.consumer, &pending.into_iter().collect())?);
+        }
+    }
+
+    for entry in ids.into_iter().filter_map(|id| stream.entry(id)) {
+        let texts: Vec<_> = entry.pairs().flat_map(|(field, value)| [field, value]).collect();
+        excerpt.append(entry.id, &texts.iter().map(|text| &**text).collect::<Vec<_>>(), &ctx.rules());
+    }
+    excerpt.set_id(stream.last_id(), None, None);
+    group.into_iter().for_each(|group| _ = excerpt.create_group(group));
+    Some(excerpt)
 }

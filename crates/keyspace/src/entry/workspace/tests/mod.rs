@@ -1,8 +1,9 @@
-//! Differential test: several shards with a workspace behave like a single keyspace. `several` generates the commands, and `rewritten`
-//! checks the writes for each shard.
+//! Differential test: several shards with a workspace behave like a single keyspace. `several` generates the commands, `rewritten`
+//! checks the writes for each shard, and `remote` leaves values in their shards.
 
 #[path = "../../../../tests/families/lines.rs"]
 mod lines;
+mod remote;
 mod rewritten;
 mod several;
 
@@ -80,6 +81,8 @@ struct Both {
     seed: u64,
     /// The most load rounds that one command has needed.
     rounds: usize,
+    /// If set, shards other than 0 are on other nodes.
+    network: Option<remote::Network>,
 }
 
 impl Both {
@@ -91,7 +94,7 @@ impl Both {
         };
         let shards = (0..SHARDS).map(|_| keyspace()).collect();
         let (time_ms, workspace) = (1_700_000_000_000, Workspace::new());
-        let mut both = Self { one: [keyspace()], shards, workspace, time_ms, seed, rounds: 0 };
+        let mut both = Self { one: [keyspace()], shards, workspace, time_ms, seed, rounds: 0, network: None };
         let secret = [seed as u8; 16];
         let events = b"config.notify-keyspace-events";
         let begin: Args<'_> = [&b"\0bootstrap"[..], &secret, &[7; 16], events, b"KEAn"].into_iter().collect();
@@ -139,6 +142,9 @@ impl Both {
     }
 
     fn run_on_workspace(&mut self, element: &Element<'_>, header: &Header, client: &mut Client) -> RunResult {
+        if self.network.is_some() {
+            return self.run_with_remote_keys(element, header, client);
+        }
         self.workspace.begin(crate::SlotMap::even(SHARDS).into(), std::slice::from_ref(element));
         for round in 0..100 {
             let ran = self.workspace.run(&self.shards[0], header, client);
@@ -295,7 +301,11 @@ fn draw(lines: &mut Lines) -> Line {
 
 /// Runs one seed. Returns the number of commands that wrote to several shards.
 fn run(seed: u64) -> usize {
-    let (mut both, mut lines) = (Both::new(seed), Lines::new(seed));
+    run_on(&mut Both::new(seed), seed)
+}
+
+fn run_on(both: &mut Both, seed: u64) -> usize {
+    let mut lines = Lines::new(seed);
     let (begun, _) = both.run(&command(0, &vec![b"ONCE".to_vec()]));
     let session = begun[1..].trim_end_matches("\\r\\n").to_owned();
     let (mut again, mut wide) = (None, 0);
@@ -319,11 +329,11 @@ fn run(seed: u64) -> usize {
             let steps = steps.chain((!is_once).then_some(Step::Local(7))).collect();
             both.run(&Element::Transaction { user: 0, follows: false, watches: Vec::new(), steps })
         };
-        let (reply, ran) = answer(&mut both, &drawn);
+        let (reply, ran) = answer(both, &drawn);
         wide += usize::from(ran.steps.len() > 1);
         // Long replies are not stored.
         if is_once && ran.blocked.is_none() && !reply.starts_with('-') && reply.len() < 50_000 {
-            let (repeated, ran) = answer(&mut both, &drawn);
+            let (repeated, ran) = answer(both, &drawn);
             assert_eq!(
                 (repeated, ran.steps.len()),
                 (reply, 0),
@@ -352,8 +362,11 @@ fn shards_with_a_workspace_do_the_same_with_more_seeds() {
 }
 
 fn compare_with_one_keyspace(default_seeds: u64) {
-    let seeds = std::env::var("QUORATE_SEEDS")
-        .map_or(default_seeds, |n| n.parse().expect("QUORATE_SEEDS is a number"));
+    let seeds = seeds(default_seeds);
     let wide: usize = (0..seeds).map(run).sum();
     assert!(wide as u64 > 50 * seeds, "{wide} commands in several shards");
+}
+
+fn seeds(default_seeds: u64) -> u64 {
+    std::env::var("QUORATE_SEEDS").map_or(default_seeds, |n| n.parse().expect("QUORATE_SEEDS is a number"))
 }

@@ -1,0 +1,145 @@
+"""Commands on keys of a log that their node lacks: they copy no large value, and reads write no log entry."""
+
+import itertools
+
+import pytest
+from cluster import Cluster, eventually
+from resp_client import ErrorReply, as_map
+
+# More than a node may fetch from another, so a command fails if it tries.
+HUGE = 260 << 20
+SUM = """local sum = 0
+for n = 1, ARGV[1] do sum = sum + redis.call('GET', 'price:' .. n) end
+return sum"""
+
+
+class Pair:
+    """Two nodes that each host one shard. `node` hosts the keys with the tag `here`, and `other` those with the tag `away`."""
+
+    def __init__(self, cluster):
+        self.node, self.other = cluster.start(2).nodes
+
+        def hosts():
+            return [as_map(row)["nodes"] for row in self.node.ask("QUORATE", "SHARDS")]
+
+        eventually(lambda: sorted(hosts()) == [[1], [2]] and self.node.status()["slots-to-move"] == 0, "each node hosts one shard", timeout=90)
+        tags = (f"{{{n}}}" for n in itertools.count())
+        self.here, self.away = (next(tag for tag in tags if hosts()[self.node.call("QUORATE", "SLOTS", "OF", tag)] == [host]) for host in (1, 2))
+
+    def entries(self):
+        """The entries of the logs of both shards."""
+        return sum(row["applied"] for node in (self.node, self.other) for row in map(as_map, node.ask("QUORATE", "SHARDS")) if node.number in row["nodes"])
+
+    def transact(self, *commands):
+        with self.node.connect(timeout=60) as client:
+            return client.pipeline([("MULTI",), *commands, ("EXEC",)])[-1]
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory):
+    settings = ["shards=2", "shard-placement=spread", "shard-groups=2", "replication-factor=1", "write-timeout=60000"]
+    with Cluster(tmp_path_factory.mktemp("pair"), settings) as cluster:
+        yield Pair(cluster)
+
+
+@pytest.fixture
+def pair(running):
+    running.node.call("FLUSHALL", timeout=60)
+    running.node.call("CONFIG", "SET", "fetch-value-max", "16kb")
+    return running
+
+
+@pytest.mark.parametrize("value_max", ["0", "16kb"])
+def test_reads_of_quiet_keys_write_no_entry(pair, value_max):
+    here, away = f"{pair.here}k", f"{pair.away}k"
+    pair.node.call("CONFIG", "SET", "fetch-value-max", value_max)
+    pair.node.call("MSET", here, 1, away, 2)
+    one, both = (pair.node.call("SCRIPT", "LOAD", f"return redis.call('MGET', {keys})") for keys in ("KEYS[1]", "KEYS[1], KEYS[2]"))
+    reads = [
+        ([("MGET", here, away)], [b"1", b"2"]),
+        ([("EXISTS", here, away)], 2),
+        ([("GET", here), ("GET", away)] * 4, b"2"),
+        ([("MULTI",), ("GET", here), ("STRLEN", away), ("EXEC",)], [b"1", 1]),
+        ([("MULTI",), ("GET", away), ("STRLEN", away), ("EXEC",)], [b"2", 1]),
+        ([("EVALSHA_RO", one, 1, away)], [b"2"]),
+        ([("EVALSHA_RO", both, 2, here, away)], [b"1", b"2"]),
+    ]
+    with pair.node.connect() as client:
+        for commands, last_reply in reads:
+
+            def adds_no_entry(commands=commands, last_reply=last_reply):
+                before = pair.entries()
+                assert client.pipeline(commands)[-1] == last_reply
+                return pair.entries() == before
+
+            # The entries that end the earlier writes may still arrive.
+            eventually(adds_no_entry, f"{commands[-2:]} adds no entry")
+
+
+def test_a_read_without_locks_checks_its_watched_keys(pair):
+    here, away = f"{pair.here}k", f"{pair.away}k"
+    with pair.node.connect() as client:
+        for changed, expected in ((f"{pair.away}other", [None]), (away, None)):
+            client.call("WATCH", away)
+            pair.other.call("SET", changed, 1)
+            assert client.pipeline([("MULTI",), ("GET", here), ("EXEC",)])[-1] == expected
+
+
+def test_a_blocked_read_of_two_logs_wakes_up_for_each_entry(pair):
+    streams = [f"{pair.here}s", f"{pair.away}s"]
+    with pair.node.connect() as reader:
+        for n in range(1, 20):
+            reader.send("XREAD", "BLOCK", 0, "STREAMS", *streams, 0, f"{n - 1}-1")
+            pair.other.call("XADD", streams[1], f"{n}-1", "f", "x" * 3000)
+            assert reader.receive()[0][1][0][0] == b"%d-1" % n
+
+
+def test_a_transaction_on_remote_queues_is_atomic(pair):
+    queue, done = f"{pair.away}q", f"{pair.here}done"
+    pair.node.call("CONFIG", "SET", "fetch-value-max", 0)
+    pair.node.call("QADD", queue, "x")
+    token = pair.node.call("QPOP", queue, 60_000)[0][0]
+    finish = [("INCR", done), ("QACK", queue, token), ("QADD", queue, "next")]
+
+    failed = pair.transact(("ATOMIC",), *finish, ("INCR", queue))
+    assert isinstance(failed, ErrorReply) and "WRONGTYPE" in str(failed)
+    assert pair.transact(*finish)[:2] == [1, 1]
+    assert "NOCLAIM" in str(pair.transact(*finish))
+    assert pair.node.call("GET", done) == b"1"
+
+
+def test_a_capture_records_the_writes_to_remote_keys_in_order(pair):
+    stream, keys = f"{pair.here}changes", [f"user:{tag}" for tag in (pair.away, pair.here)]
+    pair.node.call("CONFIG", "SET", "fetch-value-max", 0)
+    pair.node.call("XCFGSET", stream, "CAPTURE", "user:*", "VALUES")
+    pair.node.call("SET", keys[0], 1)
+    pair.transact(("INCR", keys[0]), ("SET", keys[1], 3), ("INCRBY", keys[0], 2))
+    pair.node.call("EVAL", "return redis.call('INCR', KEYS[1])", 2, *keys)
+
+    assert [as_map(fields)["value"] for _, fields in pair.node.ask("XRANGE", stream, "-", "+")] == ["1", "2", "3", "4", "5"]
+
+
+@pytest.mark.extended
+@pytest.mark.slow_elections
+def test_small_requests_work_beside_values_that_are_too_large_to_fetch(pair):
+    node, here, away = pair.node, pair.here, pair.away
+    grow = "for n = 1, 26 do redis.call(ARGV[1], KEYS[1], unpack({'*', 'f', string.rep('x', 2^20)}, ARGV[2])) end"
+    node.call("XCFGSET", f"{away}changes", "CAPTURE", "user:*", "VALUES")
+    for _ in range(10):
+        node.call("EVAL", grow, 1, f"{away}changes", "XADD", 1, timeout=60)
+        node.call("EVAL", grow, 1, f"{away}list", "RPUSH", 3, timeout=60)
+    node.call("RPUSH", f"{away}list", "a", "b", "c", "d")
+    node.call("SETRANGE", f"{away}text", HUGE, "x", timeout=60)
+    node.call("MSET", *(word for n in range(1, 41) for word in (f"price:{n}", 1)))
+
+    assert node.call("SET", f"user:{here}", 1) == "OK"
+    assert node.call("BRPOP", f"{here}none", f"{away}list", 0) == [f"{away}list".encode(), b"d"]
+    assert node.call("LMOVE", f"{away}list", f"{here}list", "RIGHT", "LEFT") == b"c"
+    assert pair.transact(("INCR", f"{here}n"), ("GETRANGE", f"{away}text", HUGE, -1), ("RPOP", f"{away}list")) == [1, b"x", b"b"]
+    assert node.call("EVAL", "return redis.call('SET', KEYS[1], redis.call('RPOP', KEYS[2]))", 2, f"{here}last", f"{away}list") == "OK"
+    assert node.call("XREAD", "STREAMS", f"{here}none", f"{away}changes", 0, "+")[0][1][0][1][-1] == b"1"
+    assert node.call("EVAL", SUM, 0, 40, timeout=60) == 40
+    with pytest.raises(ErrorReply, match="more than 256 MB"):
+        node.call("RENAME", f"{away}text", f"{here}text")
+    assert node.call("XCFGSET", f"{away}changes", "CAPTURE", "other:*") == "OK"
+    assert node.call("DEL", f"{away}text", f"{away}list", f"{here}last") == 3
