@@ -53,7 +53,7 @@ RELEASED := $(lastword $(RELEASES))
 QUORATE_RELEASED ?= $(abspath target/released/$(RELEASED)/target/release/quorate)
 
 .PHONY: demo cluster build optimized dist tuning check test test-extended test-all programs test-programs lint style workflows clippy doc deny advisories \
-	quick unit unit-extended e2e e2e-extended sharded sharded-shared sharded-separate release-e2e failover small transfer upgrade upgrades golden bench \
+	quick unit unit-extended e2e e2e-extended spread-applications sharded sharded-shared sharded-separate release-e2e failover small transfer upgrade upgrades golden bench \
 	tools extended-tools bytecode \
 	simulator sim operator soak storms few-seeds operator-groups operator-seeds operator-bugs instructions ageing fuzzers fuzz coverage
 
@@ -96,7 +96,7 @@ test-extended: ## the tests marked `extended`: full sizes, most libraries, more 
 	@$(PHASES) --budget tests/budgets/test-extended.json +programs tools wait test-programs simulator +few-seeds +unit-extended e2e-extended
 
 test-all: ## also rustdoc, the fuzzer, instruction counts, long simulations, four shards, the packaged binary, failover times, and upgrades
-	@export SEEDS=500; $(PHASES) test test-extended doc instructions sim operator-seeds fuzz sharded release-e2e failover upgrades
+	@export SEEDS=500; $(PHASES) test test-extended doc instructions sim operator-seeds fuzz sharded spread-applications release-e2e failover upgrades
 
 programs: ## what the process tests run, with assertions and injectable bugs
 	cargo build $(ALL) --bins --example serve
@@ -210,6 +210,9 @@ e2e: $(if $(findstring not extended,$(MARKS)),tools,extended-tools) programs ## 
 
 e2e-extended: extended-tools programs ## the process tests marked `extended`
 	$(PYTEST) -m extended $(TESTS)
+
+spread-applications: extended-tools programs ## the real applications on six nodes in two groups, beside much other data
+	QUORATE_ROUTES=spread $(MAKE) e2e-extended TESTS=tests/applications WORKERS=1
 
 sharded: ## e2e with four shards in every cluster, in both layouts
 	@$(PHASES) sharded-shared sharded-separate

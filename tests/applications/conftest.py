@@ -6,16 +6,27 @@ first batch on Redis, the second on Quorate, and the third after the leader is k
     route       moves in with       connects to         moves out with
     follower    a live import       a follower          a Redis replica, which follows through the failover
     proxy       an RDB file         `quorate proxy`     an export
+
+`make spread-applications` takes a third route instead: six nodes in two groups, which hold other large data too.
 """
+
+import os
 
 import pytest
 from cluster import eventually
+from resp_client import as_map
+from test_groups import wait_groups
 from test_proxy import start_proxy  # noqa: F401
 from transfer import Beside, addr, quorate
 
 LOG_TAIL_CHARACTERS = 6_000
 # Background work may be in flight at the kill. TRYAGAIN is the reply of a node to the proxy, which asks whether it has caught up.
 FAILOVER_ERRORS = {"UNKNOWN", "CLUSTERDOWN", "TRYAGAIN"}
+ROUTES = os.environ.get("QUORATE_ROUTES", "follower,proxy").split(",")
+# The other data of the route `spread`: more in each log than a node may fetch from another.
+OTHER_DATABASE = 9
+OTHER_MEGABYTES = 640
+OTHER_JOBS = 500_000
 
 
 class ThroughFollower:
@@ -66,6 +77,33 @@ class ThroughProxy:
         return self.beside.redis("redis", f"dir {export.parent}", f"dbfilename {export.name}")
 
 
+class ThroughGroups(ThroughProxy):
+    """The application connects to one node, which lacks half of its keys. The leader of that half is killed."""
+
+    def move_in(self, source):
+        self.gateway = self.cluster.nodes[-1]
+        wait_groups(self.gateway, 2)
+        quorate("import", source.save(), "--into", addr(self.gateway))
+        with self.gateway.connect(timeout=60) as client:
+            client.call("SELECT", OTHER_DATABASE)
+            for number in range(OTHER_MEGABYTES):
+                client.call("SETRANGE", f"other:{number}", (1 << 20) - 1, "x")
+            for _ in range(OTHER_JOBS // 5000):
+                client.call("EVAL", "for n = 1, 5000 do redis.call('QADD', KEYS[1], n) end", 1, "jobs")
+        return self.gateway.port
+
+    def kill_leader(self):
+        rows = map(as_map, self.gateway.ask("QUORATE", "SHARDS"))
+        self.cluster.node(next(row["leader"] for row in rows if self.gateway.number not in row["nodes"])).kill()
+
+    def move_out(self):
+        with self.gateway.connect(timeout=60) as client:
+            client.call("SELECT", OTHER_DATABASE)
+            assert client.call("DBSIZE") == OTHER_MEGABYTES + 1
+            client.call("FLUSHDB")
+        return super().move_out()
+
+
 def error_codes(*servers):
     """The first words of the errors that the servers have returned."""
     lines = [line for server in servers for line in server.call("INFO", "errorstats").decode().splitlines()]
@@ -111,8 +149,11 @@ def install(tmp_path):
         print(application.log_path, application.log()[-LOG_TAIL_CHARACTERS:], sep="\n")
 
 
-@pytest.fixture(params=["follower", "proxy"])
+@pytest.fixture(params=ROUTES)
 def route(request, make_cluster, beside, start_proxy):  # noqa: F811
+    if request.param == "spread":
+        cluster = make_cluster(["announce-mode=standalone", "shards=6", "shard-placement=spread", "shard-groups=2"]).start(6)
+        return ThroughGroups(cluster, beside, start_proxy)
     cluster = make_cluster(["announce-mode=standalone"]).start(3)
     return ThroughFollower(cluster, beside) if request.param == "follower" else ThroughProxy(cluster, beside, start_proxy)
 

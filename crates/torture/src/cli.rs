@@ -58,6 +58,7 @@ Examples:
   quorate torture
   quorate torture --seconds 900 --nodes 5 --clients 32
   quorate torture --faults kill,partition --seed 7 --keep /tmp/torture
+  quorate torture --nodes 6 --shards 6 --groups 2 --megabytes 600 --jobs 500000
   quorate torture --regions 2
   sudo quorate torture --regions 2 --arbiter --faults power-loss,damage
   quorate torture --regions 3
@@ -92,6 +93,18 @@ pub struct Torture {
     /// Number of shards [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=128))]
     pub(crate) shards: Option<u16>,
+
+    /// Divide the nodes into this many groups, each with the only copies of its shards. Needs --shards
+    #[arg(long, value_name = "N", requires = "shards", conflicts_with_all = ["regions", "target"], value_parser = clap::value_parser!(u16).range(2..=3))]
+    pub(crate) groups: Option<u16>,
+
+    /// Store this many megabytes of strings before the clients start
+    #[arg(long, value_name = "N", default_value_t = 0, conflicts_with_all = ["regions", "target"], value_parser = clap::value_parser!(u64).range(..=16_384))]
+    pub(crate) megabytes: u64,
+
+    /// Store a queue with this many jobs before the clients start. Their scripts add to it
+    #[arg(long, value_name = "N", default_value_t = 0, conflicts_with_all = ["regions", "target"], value_parser = clap::value_parser!(u64).range(..=900_000))]
+    pub(crate) jobs: u64,
 
     /// Faults to inject, separated by commas [default: all that this machine supports]
     #[arg(long, value_name = "LIST", value_delimiter = ',')]

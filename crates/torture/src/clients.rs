@@ -28,8 +28,9 @@ const EXPIRING_KEYS_READ: u64 = 12;
 const POP_TIMEOUT: &str = "0.3";
 /// The size of each client's range of unique numbers.
 const NUMBERS_PER_CLIENT: u64 = 1 << 40;
-/// A transfer as a script. The payee and the journal are not declared in `KEYS`.
+/// A transfer as a script. The payee, the journal and the backlog are not declared in `KEYS`.
 const PAYMENT: &str = "redis.call('DECRBY', KEYS[1], ARGV[2]) redis.call('INCRBY', ARGV[1], ARGV[2]) \
+                       if redis.call('EXISTS', ARGV[5]) == 1 then redis.call('QADD', ARGV[5], ARGV[4]) end \
                        return redis.call('RPUSH', ARGV[3], ARGV[4])";
 
 /// The state shared between the clients and the main thread.
@@ -297,7 +298,9 @@ impl Requester<'_> {
             Call::Payment { number, from, to, amount } => {
                 let (payer, payee) = (keys::account(*from), keys::account(*to));
                 let (amount, number) = (amount.to_string(), number.to_string());
-                self.request(&["EVAL", PAYMENT, "1", &payer, &payee, &amount, keys::JOURNAL, &number], count)
+                let line =
+                    ["EVAL", PAYMENT, "1", &payer, &payee, &amount, keys::JOURNAL, &number, keys::BACKLOG];
+                self.request(&line, count)
             }
             Call::Total => {
                 let accounts: Vec<String> = (0..ACCOUNTS).map(keys::account).collect();

@@ -81,5 +81,12 @@ pub(crate) fn pipeline(number: u64) -> String {
     format!("pipeline:{number}")
 }
 
+pub(crate) fn preloaded(number: u64) -> String {
+    format!("preloaded:{number}")
+}
+
+/// The job queue of `--jobs`. If it exists, each payment adds a job.
+pub(crate) const BACKLOG: &str = "backlog";
+
 /// The list of all transfers, in the order in which they took effect.
 pub(crate) const JOURNAL: &str = "journal";

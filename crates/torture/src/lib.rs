@@ -9,6 +9,7 @@
 //! | [`cli`], `selection` | command-line options; the faults that a run uses |
 //! | `target`, `sentinel` | the system under test: Quorate, or Redis with Sentinel |
 //! | `clients`, `keys`, `history` | the workload, its keys, and the recorded operations |
+//! | `preload` | the data that is stored before the workload |
 //! | `faults`, `majority_loss` | the fault injector |
 //! | `network`, `netns` | network faults, through a TCP proxy or network namespaces |
 //! | `disks` | disk faults, through FUSE |
@@ -34,6 +35,7 @@ mod keys;
 mod majority_loss;
 mod netns;
 mod network;
+mod preload;
 mod regions;
 mod report;
 mod restored;
@@ -43,7 +45,7 @@ mod target;
 mod verdict;
 mod watcher;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write};
 use std::path::{Path, PathBuf};
@@ -63,6 +65,7 @@ use clients::{ClientHistory, Control, Worker};
 use disks::Disks;
 use faults::{FaultInjector, FaultRecord};
 use network::{Links, NetworkInfo, TestNetwork};
+use preload::Preload;
 use report::{Memory, Report};
 use selection::Selection;
 use sentinel::Redis;
@@ -233,7 +236,12 @@ impl TortureRun<'_> {
         let nodes = self.command.nodes;
         let first = free_ports(nodes * 2)?;
         let mut sets: Vec<String> = NODE_PARAMETERS.iter().map(|pair| (*pair).to_owned()).collect();
-        sets.push(format!("replication-factor={nodes}"));
+        let groups = self.command.groups.unwrap_or(1);
+        ensure!(nodes.is_multiple_of(groups), "--nodes must be a multiple of --groups");
+        sets.push(format!("replication-factor={}", nodes / groups));
+        if groups > 1 {
+            sets.extend(["shard-placement=spread".to_owned(), format!("shard-groups={groups}")]);
+        }
         let backups = self.dir.join(restored::BACKUPS);
         fs::create_dir_all(&backups)?;
         sets.push(format!("backup-to={}", backups.display()));
@@ -255,6 +263,7 @@ impl TortureRun<'_> {
             false => error.context(test_network.hint()),
         })?;
         let shards = self.wait_for_shards(&cluster.nodes()[0].addr)?;
+        self.preload().store(&mut Client::connect(&cluster.nodes()[0].addr, None, START_TIMEOUT)?)?;
         self.print_progress(&format!(
             "{nodes} nodes run in {}, the first one on {}; network: {}; {} clients, {} s, seed {}",
             self.dir.display(),
@@ -287,8 +296,9 @@ impl TortureRun<'_> {
                 kinds: &selection.kinds,
             };
             let outcome = self.drive(testbed, &route, &control, &leader, &works);
-            let outcome = outcome
-                .and_then(|workload| Ok((self.read_final_state(&route, &control, &workload)?, workload)));
+            let outcome = outcome.and_then(|mut workload| {
+                Ok((self.read_final_state(&route, &control, &mut workload)?, workload))
+            });
             watcher.stop();
             outcome.map(|(final_state, workload)| (workload, final_state))
         })?;
@@ -330,14 +340,26 @@ impl TortureRun<'_> {
         Ok((report, artifacts))
     }
 
-    /// Waits until the cluster has the configured number of shards, and returns that number.
+    fn preload(&self) -> Preload {
+        Preload { megabytes: self.command.megabytes, jobs: self.command.jobs }
+    }
+
+    /// Waits until the cluster has the configured number of shards, and its groups have no node in common. Returns that number.
     fn wait_for_shards(&self, addr: &str) -> anyhow::Result<u32> {
         let mut client = Client::connect(addr, None, START_TIMEOUT)?;
         let reply = client.expect(&["CONFIG", "GET", "shards"])?;
         let wanted = reply.as_array().and_then(|pair| pair.get(1)?.as_str()?.parse().ok());
         let wanted: u32 = wanted.context("the cluster did not report its number of shards")?;
         let deadline = Instant::now() + START_TIMEOUT;
-        while admin::shards(&mut client).len() < wanted as usize {
+        let is_settled = |shards: &[admin::Shard]| {
+            let groups: BTreeSet<_> = shards.iter().map(|shard| &shard.nodes).collect();
+            let nodes: Vec<_> = groups.iter().copied().flatten().collect();
+            let is_divided = |count: u16| {
+                groups.len() == usize::from(count) && nodes.len() == BTreeSet::from_iter(&nodes).len()
+            };
+            shards.len() >= wanted as usize && self.command.groups.is_none_or(is_divided)
+        };
+        while !is_settled(&admin::shards(&mut client)) {
             ensure!(!self.stop.is_set(), Interrupted);
             ensure!(Instant::now() < deadline, "the cluster did not reach {wanted} shards in time");
             thread::sleep(TICK);
@@ -367,8 +389,8 @@ impl TortureRun<'_> {
         let works = || lookup.why_not_working();
         let testbed =
             Testbed { machines: &mut redis, network: &network, disks: None, kinds: &selection.kinds };
-        let workload = self.drive(testbed, &route, &control, &leader, &works)?;
-        let final_state = self.read_final_state(&route, &control, &workload)?;
+        let mut workload = self.drive(testbed, &route, &control, &leader, &works)?;
+        let final_state = self.read_final_state(&route, &control, &mut workload)?;
         Ok(self.build_report(workload, NetworkInfo::proxy(), &selection.left_out, &final_state, None))
     }
 
@@ -468,7 +490,7 @@ impl TortureRun<'_> {
         &self,
         route: &Route,
         control: &Control,
-        workload: &WorkloadResult,
+        workload: &mut WorkloadResult,
     ) -> anyhow::Result<FinalState> {
         self.print_progress("reading the final state")?;
         let mut rng = fastrand::Rng::with_seed(self.seed);
@@ -483,8 +505,13 @@ impl TortureRun<'_> {
                 }
                 thread::sleep(TICK);
             };
-            match final_state::read(&mut client, events, control) {
-                Ok(final_state) => return Ok(final_state),
+            let read = final_state::read(&mut client, events.clone(), control)
+                .and_then(|state| Ok((self.preload().check(&mut client, events, &state.journal)?, state)));
+            match read {
+                Ok((violation, final_state)) => {
+                    workload.violations.extend(violation);
+                    return Ok(final_state);
+                }
                 Err(error) if Instant::now() > deadline => return Err(error),
                 Err(_) => thread::sleep(TICK),
             }
@@ -534,7 +561,9 @@ impl TortureRun<'_> {
         let findings = verdict::check_history(&events, final_state);
         violations.extend(findings.violations.iter().cloned());
         let terms = observations.as_ref().map_or(0, |observations| observations.terms);
-        let memory = observations.as_ref().map(|observations| Memory::new(observations, &events));
+        let memory = observations
+            .as_ref()
+            .map(|observations| Memory::new(observations, &events, self.preload().memory_bytes()));
         violations.extend(memory.as_ref().and_then(Memory::violation));
         let checked =
             checked(&findings, observations.as_ref(), memory.as_ref(), healed, self.command.heal_within);

@@ -106,14 +106,14 @@ pub(crate) struct Memory {
     pub(crate) peak_bytes: u64,
     pub(crate) node: u64,
     pub(crate) samples: u64,
-    /// [`BASE_MEMORY`], plus the queue limit, plus [`WRITE_MEMORY`] for each write that was not refused.
+    /// [`BASE_MEMORY`], plus the queue limit and the preloaded data, plus [`WRITE_MEMORY`] for each write that was not refused.
     pub(crate) limit_bytes: u64,
     pub(crate) queue_limit_bytes: u64,
     pub(crate) writes: u64,
 }
 
 impl Memory {
-    pub(crate) fn new(observations: &Observations, events: &[Event]) -> Self {
+    pub(crate) fn new(observations: &Observations, events: &[Event], preload_bytes: u64) -> Self {
         let writes =
             events.iter().filter(|event| event.call.writes() && event.answer.outcome() != OpOutcome::Refused);
         let (writes, queues) = (writes.count() as u64, observations.memory.queue_limit);
@@ -121,7 +121,7 @@ impl Memory {
             peak_bytes: observations.memory.peak,
             node: observations.memory.node,
             samples: observations.memory.samples,
-            limit_bytes: BASE_MEMORY + queues + writes * WRITE_MEMORY,
+            limit_bytes: BASE_MEMORY + preload_bytes + queues + writes * WRITE_MEMORY,
             queue_limit_bytes: queues,
             writes,
         }
@@ -147,7 +147,7 @@ impl fmt::Display for Memory {
             "peak {} MB per node; the limit is {} MB: {} MB base, {} MB for queues (queue-memory-limit), {} KB per write",
             mb(self.peak_bytes),
             mb(self.limit_bytes),
-            mb(BASE_MEMORY),
+            mb(self.limit_bytes - self.queue_limit_bytes - self.writes * WRITE_MEMORY),
             mb(self.queue_limit_bytes),
             WRITE_MEMORY >> 10
         )
