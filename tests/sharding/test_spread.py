@@ -68,11 +68,11 @@ def test_a_node_serves_the_keys_that_it_lacks(spread):
     eventually(lambda: len({each.full_digest() for each in spread.nodes}) == 1, "all nodes tell the same")
 
 
-def test_a_node_that_lacks_a_shard_refuses_to_search(spread):
+def test_searches_need_a_reader(spread):
     node = spread.nodes[0]
     node.call("FT.CREATE", "i", "SCHEMA", "n", "NUMERIC")
     for command in (("FT.SEARCH", "i", "*"), ("FT.INFO", "i"), ("FT.DROPINDEX", "i", "DD")):
-        with pytest.raises(ErrorReply, match="does not host all shards"):
+        with pytest.raises(ErrorReply, match="^ERR .* add one with --role reader"):
             node.call(*command)
     assert node.call("FT.DROPINDEX", "i") == "OK"
 

@@ -780,6 +780,8 @@ ProxyRepeatsWrites,
     SearchDuringBackfill,
     /// A search does not check the user's key patterns against the prefixes of its index.
     SearchIgnoresPrefixAcl,
+    /// A node passes on the part of a forwarded search's reply that it has received before the other node failed.
+    ForwardedReplyIsPartial,
     /// A change in place is not reported to the search indexes.
     IndexMissesChange,
     /// An expired key stays in the search indexes until it is reclaimed.

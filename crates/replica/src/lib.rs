@@ -127,7 +127,8 @@ pub use transport::messages::CopyStatus;
 pub use transport::messages::HotKeySample;
 pub use transport::messages::LogDoubts;
 pub use transport::messages::{
-    Admin, CursorAction, CursorRequest, CursorResponse, Probe, SearchRequest, SearchResponse,
+    Admin, CursorAction, CursorRequest, CursorResponse, ForwardedSearch, Probe, SearchKind, SearchRequest,
+    SearchResponse,
 };
 pub use transport::regions::{
     Announcement, NodeReport, RegionRequest, RegionResponse, StandbyReport, TimelineStatus,

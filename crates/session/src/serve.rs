@@ -534,6 +534,7 @@ async fn run_cron(node: Rc<Node>) {
         node.cluster.set_process_warning("pinned keys", node.shards.warning());
         node.cluster.set_process_warning("join", separate_database_warning(&node));
         node.cluster.set_process_warning("restore", pending_keys_warning(&node));
+        node.cluster.set_process_warning("memory", node.full_reader_warning());
         let failure = node.shards.all().iter().find_map(Replica::snapshot_failure);
         node.cluster.set_process_warning(
             "snapshot",

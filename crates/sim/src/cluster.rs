@@ -60,6 +60,8 @@ pub struct Settings {
     pub zones: Vec<&'static str>,
     /// The number of nodes beyond `replication-factor`.
     pub learners: usize,
+    /// This many of the last nodes have the role `reader`. They also count as `learners`.
+    pub readers: usize,
     /// The number of witnesses. They are the last nodes.
     pub witnesses: usize,
     /// Whether the learners are the region `west`, and the other nodes the region `east`.
@@ -812,7 +814,9 @@ impl SimCluster {
 
     fn config_of(&self, n: usize, own: &[(&str, &str)]) -> Config {
         let zone = self.settings.zones.iter().cycle().nth(n - 1).map(|zone| ("zone", *zone));
-        let role = self.is_witness(n).then_some(("role", "witness"));
+        let is_reader = n + self.settings.readers > self.size();
+        let role =
+            self.is_witness(n).then_some(("role", "witness")).or(is_reader.then_some(("role", "reader")));
         let region =
             self.settings.has_standby.then_some(("region", if n > self.voters() { "west" } else { "east" }));
         let name = format!("r{}", self.cluster_of(n));
@@ -854,10 +858,10 @@ pub(crate) fn start_args(
         bus,
         member: Member {
             zone: config.get("zone").unwrap_or_default(),
-            role: if config.get("role").is_some_and(|role| role == "witness") {
-                Role::Witness
-            } else {
-                Role::Data
+            role: match config.get("role").as_deref() {
+                Some("witness") => Role::Witness,
+                Some("reader") => Role::Reader,
+                _ => Role::Data,
             },
             addr: format!("{}:{PORT}", bus.ip()),
             bus: bus.to_string(),

@@ -473,7 +473,7 @@ impl Collector for NodeMetrics {
             ),
             (
                 "maxmemory_bytes",
-                "Memory limit above which keys are evicted or writes are refused; 0 means no limit",
+                "Memory limit above which keys are evicted or writes are refused; search-memory-limit on a reader of a spread cluster; 0 means no limit",
                 figures.memory_use.1 as f64,
             ),
         ];

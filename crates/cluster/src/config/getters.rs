@@ -375,6 +375,8 @@ getters! {
     shares_logs: bool = "shard-logs" |slot| slot.number() == 0;
     /// Whether each shard is placed on only some of the nodes.
     spreads_shards: bool = "shard-placement" |slot| slot.number() != 0;
+    /// Whether this node has the role `reader`.
+    is_reader: bool = "role" |slot| slot.number() == 1;
     /// `shard-groups`; see [`Self::groups`].
     shard_groups: usize = "shard-groups" |slot| slot.number() as usize;
     /// Whether pipelines keep their order only within each slot.
@@ -419,6 +421,18 @@ getters! {
 }
 
 impl Config {
+    /// Whether this node is a reader of a spread cluster. It then stores all shards, while `maxmemory` is meant for a node with some.
+    #[must_use]
+    pub fn is_exempt_from_maxmemory(&self) -> bool {
+        self.is_reader() && self.spreads_shards()
+    }
+
+    /// The `maxmemory` with which this node compares its own memory use. 0 means no limit.
+    #[must_use]
+    pub fn own_maxmemory(&self) -> u64 {
+        if self.is_exempt_from_maxmemory() { 0 } else { self.maxmemory() }
+    }
+
     /// Whether every TCP client must present a certificate: the plain port is closed, and the TLS port demands one or only the Unix
     /// socket is open.
     #[must_use]

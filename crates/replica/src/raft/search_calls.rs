@@ -78,18 +78,24 @@ impl Consensus {
         self.search_inbox.searches.calls()
     }
 
-    /// The response of another member to a search. `None` if there is none within `limit`, or if its binary is too old.
+    /// Whether the binary of another member executes forwarded searches. With `must_answer`, also whether that member answers now.
+    pub async fn takes_searches(&self, id: NodeId, must_answer: bool) -> bool {
+        if self.level() >= SEARCH_SINCE_LEVEL && !must_answer {
+            return true;
+        }
+
+        // An older binary would close the connection (R86). After the probe, the version is that of the peer's current process.
+        let probe = self.call(id, Request::Probe, self.request_timeout(id, PROBE_TIMEOUT)).await;
+        probe.is_ok() && self.identity.max_level_of(id) >= SEARCH_SINCE_LEVEL
+    }
+
+    /// The response of a member that [takes searches](Self::takes_searches). `None` if there is none within `limit`.
     pub async fn call_search(
         &self,
         id: NodeId,
         request: SearchRequest,
         limit: Duration,
     ) -> Option<SearchResponse> {
-        // An older binary would close the connection (R86). After the probe, the version is that of the peer's current process.
-        self.call(id, Request::Probe, self.request_timeout(id, PROBE_TIMEOUT)).await.ok()?;
-        if self.identity.max_level_of(id) < SEARCH_SINCE_LEVEL {
-            return None;
-        }
         match self.call(id, Request::Search(request), limit).await {
             Ok(Response::Search(response)) => Some(response),
             _ => None,

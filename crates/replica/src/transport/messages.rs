@@ -148,20 +148,18 @@ impl Request {
     }
 }
 
-/// A search that the caller cannot execute, because it is building the index.
+/// A step of a search that the caller cannot execute, because it lacks a log or is building the index.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum SearchRequest {
-    /// Starts it, and continues like a `Fetch` of the first chunk.
-    Execute {
-        /// The database.
-        db: usize,
-        /// The number of the ACL user.
-        user: u64,
-        /// The protocol of the client.
-        is_resp3: bool,
-        /// The command line.
-        args: Vec<Vec<u8>>,
+    /// Sends a part of a large payload ahead. The response is `Running`, with the ID of the upload.
+    Upload {
+        /// The upload that this part continues.
+        id: Option<u64>,
+        /// The part.
+        bytes: Vec<u8>,
     },
+    /// Starts the search, and continues like a `Fetch` of the first chunk.
+    Execute(ForwardedSearch),
     /// Returns a chunk of the reply, or waits a moment for it. A search that nobody asks for is ended.
     Fetch {
         /// The ID of the reply.
@@ -171,11 +169,45 @@ pub enum SearchRequest {
     },
 }
 
+/// A request of a client that needs a search index.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ForwardedSearch {
+    /// What the payload is.
+    pub kind: SearchKind,
+    /// The database.
+    pub db: usize,
+    /// The number of the ACL user.
+    pub user: u64,
+    /// The protocol of the client.
+    pub is_resp3: bool,
+    /// Whether the receiver waits for the build of its index, instead of responding `Building`.
+    pub may_wait: bool,
+    /// The upload that has the start of the payload.
+    pub uploaded: Option<u64>,
+    /// The rest of the payload, which has one element.
+    pub payload: Vec<u8>,
+}
+
+/// The kinds of [`ForwardedSearch`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum SearchKind {
+    /// A command that reads an index.
+    Query,
+    /// A read-only transaction or script.
+    Compound,
+    /// `FT.DROPINDEX DD`
+    Drop,
+}
+
 /// The response to a [`SearchRequest`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub enum SearchResponse {
-    /// The node has no complete index, or no longer has the reply.
+    /// The node cannot search, or no longer has the search.
     Unavailable,
+    /// The search would have to wait, and has not begun.
+    Building,
+    /// The search has failed without an effect, with an error that another node might not give.
+    Refused(String),
     /// The search with this ID has no reply yet.
     Running(u64),
     /// The error reply of the search.

@@ -111,7 +111,7 @@ pub(super) fn stats(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
 
 /// `MEMORY DOCTOR`
 pub(super) fn doctor(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
-    let (usage, limit) = (Usage::of(cx), cx.node.config.maxmemory());
+    let (usage, limit) = (Usage::of(cx), cx.node.config.own_maxmemory());
     let queues = cx.node.replica.memory();
     let mut found = Vec::new();
     if usage.used < usage.startup.saturating_add(FRESH_BYTES) {
@@ -129,6 +129,7 @@ pub(super) fn doctor(cx: &Cx<'_>, reply: &mut Reply<'_>) -> CommandResult {
             usage.used
         ));
     }
+    found.extend(cx.node.full_reader_warning().map(|warning| format!("Status warns that {warning}.")));
     if queues.used() > queues.limit() / 2 {
         found.push(format!(
             "Its queues hold {} of {} bytes: clients that read slowly, or more writes than the disks take. INFO memory \

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use quorate_keyspace::batch::BatchBuilder;
 use quorate_keyspace::command::{Command, Flags, Handler, Props, SearchCommand, drops_documents, lookup};
 use quorate_keyspace::{CommandError, Keyspace, SearchUse};
-use quorate_replica::{Replica, Transaction};
+use quorate_replica::Transaction;
 use tokio::task::spawn_local;
 
 use super::fast_path::requests;
@@ -58,8 +58,7 @@ impl State {
         let barrier = self.script_barrier.take();
         match self.node.replica.with_keyspace(|k| k.search_use(command, args)) {
             SearchUse::None => Ok(false),
-            // On a node that cannot search, only the search fails: it may be in another function of the library.
-            SearchUse::Possible(_) => Ok(!self.node.shards.all().iter().any(Replica::is_non_hosting)),
+            SearchUse::Possible(_) => Ok(self.node.runs_at_indexes(command)),
             SearchUse::Unknown => self.await_script(command, barrier).map_or(Ok(false), Err),
         }
     }

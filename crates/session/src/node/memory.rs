@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 
 use super::{Node, Process};
 use crate::connection::Connection;
-use crate::search::indexer::margin_bytes;
+use crate::search::indexer::{margin_bytes, memory_limit};
 
 /// The approximate size of a connection without its buffers.
 const CONNECTION_BYTES: usize = 4 << 10;
@@ -53,7 +53,7 @@ pub(crate) fn memory_probe(
     let (search, index_growth) = (process.search_memory.clone(), process.index_growth.clone());
     let detected = process.host_memory;
     Rc::new(move || {
-        let (limit, in_use) = (config.maxmemory(), in_use());
+        let (limit, in_use) = (config.own_maxmemory(), in_use());
         let host = host_memory(&config, detected);
         let free = host.map(|host| host.saturating_sub(in_use + host_reserve(host, limit)));
         let is_host_full = free == Some(0);
@@ -88,8 +88,9 @@ fn host_reserve(host: u64, maxmemory: u64) -> u64 {
 pub(crate) fn watch_host(budget: &Budget, process: &Process, config: Config) {
     let (in_use, detected) = (process.memory, process.host_memory);
     budget.watch_host(move |more| {
-        let usable =
-            |host: u64| host - UNCOUNTED_BYTES_MAX.min(host / 10).min(host_reserve(host, config.maxmemory()));
+        let usable = |host: u64| {
+            host - UNCOUNTED_BYTES_MAX.min(host / 10).min(host_reserve(host, config.own_maxmemory()))
+        };
         host_memory(&config, detected).is_none_or(|host| in_use().saturating_add_signed(more) <= usable(host))
     });
 }
@@ -105,10 +106,33 @@ impl Node {
         host_memory(&self.config, self.process.host_memory)
     }
 
-    /// Whether `maxmemory-policy` may evict keys without a TTL.
+    /// The limit that this node's memory use should stay below, or 0 without one. Where `maxmemory` does not apply, that is the limit at
+    /// which search indexes stop growing.
+    pub(crate) fn own_memory_limit(&self) -> u64 {
+        match self.config.is_exempt_from_maxmemory() {
+            true => Some(memory_limit(self)).filter(|limit| *limit < u64::MAX).unwrap_or(0),
+            false => self.config.maxmemory(),
+        }
+    }
+
+    /// Warns of a reader that is nearly full. No write is refused for its sake, so only the operator can make room.
+    pub(crate) fn full_reader_warning(&self) -> Option<String> {
+        let (used, limit) = self.memory_use();
+        (self.config.is_exempt_from_maxmemory() && limit > 0 && used > limit / 10 * 9).then(|| {
+            format!(
+                "this reader stores all shards, and uses {} MB of the {} MB at which its search indexes stop growing: \
+                 give it more memory, or delete keys",
+                used >> 20,
+                limit >> 20
+            )
+        })
+    }
+
+    /// Whether `maxmemory-policy` may evict keys without a TTL when this node is at its limit.
     #[must_use]
     pub fn evicts_any_key(&self) -> bool {
         matches!(self.config.maxmemory_policy(), EvictionPolicy::Evict { volatile: false, .. })
+            && !self.config.is_exempt_from_maxmemory()
     }
 
     /// The memory that is not live data, for each owner.

@@ -551,10 +551,10 @@ impl Node {
         self.stats.commands().times()
     }
 
-    /// The bytes in use, and `maxmemory` (0 for no limit).
+    /// The bytes in use, and this node's limit: usually `maxmemory`, and 0 for none.
     #[must_use]
     pub fn memory_use(&self) -> (u64, u64) {
-        (self.process.used(), self.config.maxmemory())
+        (self.process.used(), self.own_memory_limit())
     }
 
     /// Resets the counters, for CONFIG RESETSTAT.

@@ -1,6 +1,7 @@
 //! Executes a read-only transaction or script that may search. All of it runs at one cut, so its searches and its other reads see the
 //! same instant.
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -11,14 +12,16 @@ use quorate_env::Instant;
 use quorate_keyspace::batch::{Step, only_element};
 use quorate_keyspace::command::{Command, SearchCommand, lookup};
 use quorate_keyspace::{
-    CallContext, CommandError, Element, INTERNAL_ERROR, Keyspace, SearchUse, Searched, Searcher, Workspace,
-    contain,
+    CallContext, CommandError, Element, Host, INTERNAL_ERROR, Keyspace, SearchUse, Searched, Searcher,
+    Workspace, contain,
 };
-use quorate_replica::{Client as _, LocalStep, Replica, report_script_line};
+use quorate_replica::{Client as _, LocalStep, Replica, SearchKind, report_script_line};
 use quorate_resp::Protocol;
 
-use super::cut::{Scope, with_cut};
-use super::execute_now;
+use super::cut::{LACKS_LOGS, Scope, lacks_logs, with_cut};
+use super::forwarding::Job;
+use super::relayed_reply::{self, Recorder};
+use super::{Encoded, execute_now};
 use crate::connection::Connection;
 use crate::connection::snapshot::ToConnection;
 use crate::node::Node;
@@ -37,24 +40,108 @@ const WORKSPACE_BYTES_MAX: usize = 4 << 20;
 /// Executes the script or transaction in `payload`, and replies. The caller has called [`Connection::begin_exclusive`]. The future must not
 /// be cancelled.
 pub(crate) async fn execute(node: Rc<Node>, c: Rc<Connection>, payload: Vec<u8>, locals: Vec<LocalStep>) {
-    let payload = Rc::new(payload);
-    let executed = async {
-        node.await_forwarded(&c).await?;
-        await_indexes(&node, payload.clone()).await?;
-        let (owner, c, seed) = (node.clone(), c.clone(), node.replica.seed());
-        with_cut(&node, Scope::Everything, move || read_measured(&owner, &c, &payload, locals, seed)).await?
-    };
-    match executed.await {
-        Ok(uncached) => {
-            for source in uncached {
-                // After a failure EVALSHA replies NOSCRIPT, which clients handle.
-                if Call::write(&node.replica, 0, &[b"\0script", &source]).answer().await.is_err() {
-                    break;
-                }
-            }
-        }
-        Err(error) => c.write_reply(c.position.written.get(), &mut |reply| reply.error(&error)),
+    let (payload, locals) = (Rc::new(payload), Rc::new(Cell::new(Some(locals))));
+    let mut executed = Err(LACKS_LOGS);
+    if !lacks_logs(&node) {
+        executed = execute_here(&node, &c, &payload, locals.clone()).await;
     }
+
+    // A replica may also have moved away while the request waited for its cut.
+    if executed.is_err()
+        && lacks_logs(&node)
+        && let Some(locals) = locals.take()
+    {
+        executed = Box::pin(forward(&node, &c, &payload, locals)).await;
+    }
+    if let Err(error) = executed {
+        c.write_reply(c.position.written.get(), &mut |reply| reply.error(&error));
+    }
+}
+
+/// Replies unless it returns an error. It takes `locals` when the execution begins.
+async fn execute_here(
+    node: &Rc<Node>,
+    connection: &Rc<Connection>,
+    payload: &Rc<Vec<u8>>,
+    locals: Rc<Cell<Option<Vec<LocalStep>>>>,
+) -> Result<(), CommandError> {
+    node.await_forwarded(connection).await?;
+    let (connection, request) = (connection.clone(), payload.clone());
+    let reply = move |node: &Node| {
+        let mut host = ToConnection { connection: &connection, locals: locals.take().unwrap_or_default() };
+        let uncached = read(node, &connection, &request, &mut host);
+        match uncached {
+            Ok(_) => connection.done(connection.position.written.get()),
+            Err(_) => connection.discard_reply(),
+        }
+        uncached
+    };
+    let uncached = at_cut(node, payload.clone(), reply).await?;
+    cache_scripts(node, uncached).await;
+    Ok(())
+}
+
+/// Has a node that hosts all logs execute the request. Replies unless it returns an error.
+async fn forward(
+    node: &Node,
+    connection: &Rc<Connection>,
+    payload: &[u8],
+    locals: Vec<LocalStep>,
+) -> Result<(), CommandError> {
+    let recorded =
+        Job { node, connection, kind: SearchKind::Compound, payload }.execute_at_any_host().await?;
+
+    let (client, memory) = (connection.clone(), node.process.search_memory.clone());
+    let reply = move || {
+        client.stats.restart_timer();
+        relayed_reply::replay(&recorded.bytes, &mut ToConnection { connection: &client, locals });
+        client.done(client.position.written.get());
+        client.output.hold_in(&memory);
+    };
+    node.replica.on_executor(reply).await;
+
+    // This node does not know which keys were read, nor whether it has invalidated them before the reply.
+    node.tracking.invalidate_all(connection);
+    Ok(())
+}
+
+/// Executes the request that another node has forwarded. `connection` stands for its client.
+pub(super) async fn execute_for_other_node(
+    node: &Rc<Node>,
+    connection: Rc<Connection>,
+    payload: Vec<u8>,
+) -> Result<Encoded, CommandError> {
+    let payload = Rc::new(payload);
+    let request = payload.clone();
+    let record = move |node: &Node| {
+        let mut recorder = Recorder::new(&connection);
+        let uncached = read(node, &connection, &request, &mut recorder)?;
+        Ok((recorder.finish()?, uncached))
+    };
+    let (bytes, uncached) = at_cut(node, payload, record).await?;
+    let reply = Encoded::new(node, bytes)?;
+    cache_scripts(node, uncached).await;
+    Ok(reply)
+}
+
+async fn cache_scripts(node: &Node, sources: Vec<Arc<[u8]>>) {
+    for source in sources {
+        // After a failure EVALSHA replies NOSCRIPT, which clients handle.
+        if Call::write(&node.replica, 0, &[b"\0script", &source]).answer().await.is_err() {
+            break;
+        }
+    }
+}
+
+/// Calls `execute` at a cut, once the indexes of the request are built.
+async fn at_cut<T: 'static>(
+    node: &Rc<Node>,
+    payload: Rc<Vec<u8>>,
+    execute: impl FnOnce(&Node) -> Result<T, CommandError> + 'static,
+) -> Result<T, CommandError> {
+    await_indexes(node, payload).await?;
+    let owner = node.clone();
+    with_cut(node, Scope::Everything, move || execute(&owner)).await?
 }
 
 /// Waits for the backfill of the indexes that a request may read. A search of an index that is still not ready then fails by itself.
@@ -100,53 +187,36 @@ fn indexes_of(keyspace: &Keyspace, element: &Element<'_>) -> BTreeSet<(usize, Ve
     found.into_iter().map(|(db, name)| (db, name.to_vec())).collect()
 }
 
-/// Like [`read`], and counts the memory that stays allocated.
-fn read_measured(
-    node: &Node,
-    connection: &Connection,
-    payload: &[u8],
-    locals: Vec<LocalStep>,
-    seed: u64,
-) -> Result<Vec<Arc<[u8]>>, CommandError> {
-    let held = &node.search.workspace_memory;
-    let result = held.measure(|| {
-        let result = read(node, connection, payload, locals, seed);
-        connection.output.hold_in(&node.process.search_memory);
-        result
-    });
-    if held.bytes() > WORKSPACE_BYTES_MAX {
-        node.search.workspace.take();
-        held.set(0);
-    }
-    result
-}
-
-/// Executes the request at a cut, and returns the scripts that are not cached. It replies unless it returns an error.
+/// Executes the request, which must be at a cut, and returns the scripts that are not cached. After an error, the caller must discard what
+/// `host` has received.
 fn read(
     node: &Node,
     connection: &Connection,
     payload: &[u8],
-    locals: Vec<LocalStep>,
-    seed: u64,
+    host: &mut dyn Host,
 ) -> Result<Vec<Arc<[u8]>>, CommandError> {
     connection.stats.restart_timer();
     let (mut workspace, now_ms) = (node.search.workspace.borrow_mut(), node.now_ms());
     let deadline = Instant::now() + node.config.write_timeout() / 2;
-    let (searcher, mut host) = (Indexes { node, connection, deadline }, ToConnection { connection, locals });
-    let result = Replica::with_keyspaces(node.shards.all(), |logs| {
-        contain(|| {
-            workspace.read_with_searches(logs, &only_element(payload), (now_ms, seed), &searcher, &mut host)
-        })
+    let (searcher, seed) = (Indexes { node, connection, deadline }, node.replica.seed());
+
+    let held = &node.search.workspace_memory;
+    let result = held.measure(|| {
+        let result = Replica::with_keyspaces(node.shards.all(), |logs| {
+            contain(|| {
+                workspace.read_with_searches(logs, &only_element(payload), (now_ms, seed), &searcher, host)
+            })
+        });
+        workspace.take_script_lines().iter().for_each(report_script_line);
+        connection.output.hold_in(&node.process.search_memory);
+        result
     });
-    workspace.take_script_lines().iter().for_each(report_script_line);
-    match result {
-        Some(Ok(_)) => connection.done(connection.position.written.get()),
-        _ => connection.discard_reply(),
-    }
-    result.unwrap_or_else(|| {
+
+    if result.is_none() || held.bytes() > WORKSPACE_BYTES_MAX {
         *workspace = Workspace::new();
-        Err(INTERNAL_ERROR)
-    })
+        held.set(0);
+    }
+    result.unwrap_or(Err(INTERNAL_ERROR))
 }
 
 /// The indexes of a node, as one client may read them.

@@ -28,9 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The longest pause between two locked cuts.
 const PAUSE_MAX: Duration = Duration::from_millis(100);
 
-const LACKS_LOGS: CommandError = CommandError::fixed(
-    "ERR this node does not host all shards, so it cannot search: ask a node with --role reader",
-);
+pub(super) const LACKS_LOGS: CommandError =
+    CommandError::fixed("TRYAGAIN a shard has moved away from the node that was executing the search");
 const MERGING: CommandError = CommandError::fixed(
     "TRYAGAIN this region is installing the writes of another region, and cannot search yet",
 );
@@ -140,10 +139,15 @@ pub(crate) async fn with_cut<T: 'static>(
     }
 }
 
+/// Whether this node lacks the keys of a log.
+pub(super) fn lacks_logs(node: &Node) -> bool {
+    let lacks_data = |log: &Replica| log.is_non_hosting() || log.with_keyspace(Keyspace::is_metadata_only);
+    node.shards.all().iter().any(lacks_data)
+}
+
 /// Fails if this node does not have all the data.
 fn check_node(node: &Node) -> Result<(), CommandError> {
-    let lacks_data = |log: &Replica| log.is_non_hosting() || log.with_keyspace(Keyspace::is_metadata_only);
-    if node.shards.all().iter().any(lacks_data) {
+    if lacks_logs(node) {
         return Err(LACKS_LOGS);
     }
     node.placement().map_or(Ok(()), |placement| placement.check_active())

@@ -20,7 +20,7 @@ use quorate_txn::two_phase_commit::error_of;
 
 use super::query::{Query, start_at_cut};
 use super::scheduler::{Pending, submit};
-use super::{Encoded, Invocation};
+use super::{Encoded, Invocation, forwarding};
 use crate::node::call::Call;
 
 /// The most deletes in flight, and the size of their keys.
@@ -64,6 +64,14 @@ struct Pass {
 
 /// `FT.DROPINDEX index DD`
 pub(crate) async fn execute(call: &Rc<Invocation>) -> Result<Encoded, CommandError> {
+    if !drops_documents(&call.args())? {
+        return Err(CommandError::SYNTAX);
+    }
+    forwarding::execute_anywhere(call, execute_here).await
+}
+
+/// Drops an index with the documents that this node's copy of it lists.
+pub(super) async fn execute_here(call: &Rc<Invocation>) -> Result<Encoded, CommandError> {
     let deleted = Rc::default();
     run_passes(call, &deleted).await.map_err(|error| match deleted.get() {
         0 => error,
@@ -77,9 +85,6 @@ pub(crate) async fn execute(call: &Rc<Invocation>) -> Result<Encoded, CommandErr
 
 async fn run_passes(call: &Rc<Invocation>, deleted: &Rc<Cell<u64>>) -> Result<Encoded, CommandError> {
     let (node, connection) = (&call.node, &call.connection);
-    if !drops_documents(&call.args())? {
-        return Err(CommandError::SYNTAX);
-    }
     let (mut passes, mut previous) = (0, None::<Pass>);
     for _ in 0..PASSES_MAX {
         let slot_map = node.shards.slot_map();

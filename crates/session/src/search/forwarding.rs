@@ -1,233 +1,363 @@
-//! While a node builds the indexes that it has started with, another node executes its searches.
+//! Passes a search to another node: always if this one lacks a log, and while it builds the indexes that the others already have.
 //!
-//! That node takes a cut of its own after the request has arrived, so the search sees every write that was acknowledged before.
+//! That node takes a cut of its own after the request has arrived, so the search sees every write that was acknowledged before. A reply
+//! is passed on only when all of it has arrived. [`serving`](super::serving) is the other end.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_env::{Instant, clock};
-use quorate_keyspace::CommandError;
-use quorate_keyspace::command::{SearchCommand, lookup};
-use quorate_replica::{NodeId, SearchRequest, SearchResponse};
+use quorate_env::{Instant, MemoryUse, clock};
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::batch::BatchBuilder;
+use quorate_keyspace::command::{Command, Nested, ScriptSource, SearchCommand};
+use quorate_keyspace::{CommandError, NO_MEMORY_FOR_REPLY, REFUSABLE_BYTES};
+use quorate_replica::{ForwardedSearch, NodeId, Role, SearchKind, SearchRequest, SearchResponse};
 use quorate_resp::Protocol;
-use quorate_search::info::Build;
-use tokio::sync::Notify;
-use tokio::task::spawn_local;
 
 use super::cursors::CHUNK_BYTES;
-use super::cut::read_barrier;
-use super::query::{self, Query};
+use super::cut::{lacks_logs, read_barrier};
+use super::query::Query;
 use super::scheduler::CLIENT_GONE;
+use super::serving::POLL_TIME;
 use super::{Encoded, Invocation};
+use crate::connection::{Connection, OUTPUT_BYTES_MAX};
 use crate::node::Node;
 
-/// A request waits this long for the reply of its search.
-const POLL_TIME: Duration = Duration::from_millis(500);
-/// A search is ended, and its reply dropped, if its caller has not asked for this long.
-const ABANDONED_AFTER: Duration = Duration::from_secs(3);
+/// A node that has failed a search is the last choice for this long. One that lags would otherwise delay search after search.
+const AVOIDED_FOR: Duration = Duration::from_secs(10);
+/// How often a waiting request checks whether its node is still up.
+const LIVENESS_INTERVAL: Duration = Duration::from_millis(100);
 
-/// A search of another node.
-struct Served {
-    /// `None` while it runs.
-    result: Option<Result<Encoded, CommandError>>,
-    asked: Instant,
-}
+const NO_READER: CommandError = CommandError::fixed(
+    "ERR this node does not host all shards, and the cluster has no node to search for it: add one with --role reader",
+);
+const NO_ANSWER: CommandError = CommandError::fixed(
+    "TRYAGAIN this node does not host all shards, and no node with --role reader is ready to search for it",
+);
+const DROP_INTERRUPTED: CommandError = CommandError::fixed(
+    "UNKNOWN the node that executes FT.DROPINDEX DD has stopped answering, and may have deleted documents: repeat the command",
+);
 
-/// The searches that this node executes for others.
+/// What this node remembers of the searches that it has forwarded.
 #[derive(Default)]
-pub(super) struct Searches {
-    by_id: RefCell<BTreeMap<u64, Served>>,
-    last_id: Cell<u64>,
-    ended: Notify,
+pub(super) struct Forwarder {
+    /// When each node last failed one.
+    failures: RefCell<BTreeMap<NodeId, Instant>>,
+    /// The node has lacked a log, and has not completed its indexes since.
+    has_lacked_logs: Cell<bool>,
 }
 
-fn is_query(command: Option<SearchCommand>) -> bool {
-    matches!(command, Some(SearchCommand::Search | SearchCommand::Aggregate | SearchCommand::TagValues))
+/// A request of a client, for another node.
+pub(super) struct Job<'a> {
+    pub(super) node: &'a Node,
+    pub(super) connection: &'a Connection,
+    pub(super) kind: SearchKind,
+    /// The command or the transaction, as a payload with one element.
+    pub(super) payload: &'a [u8],
 }
 
-/// Whether another node might not have failed.
-fn is_of_node(error: &CommandError) -> bool {
-    ["LOADING", "CLUSTERDOWN", "TRYAGAIN", "OVERLOADED", "OOM"]
-        .iter()
-        .any(|code| error.text().starts_with(code))
+/// Why a node has not returned a reply.
+enum Failure {
+    /// It was asked not to wait for its index.
+    Building,
+    /// It has not executed the request, or without an effect.
+    Refused(CommandError),
+    /// It may have begun the request.
+    Lost,
+    /// Another node would not change the outcome.
+    Final(CommandError),
 }
 
 impl Node {
-    fn build_of(&self, db: usize, name: &[u8]) -> Option<Build> {
-        let definition = self.index_definition(db, name)?;
-        let mut indexes = self.search_status().into_iter();
-        indexes
-            .find(|index| index.db == db && index.definition.name == definition.name)
-            .map(|index| index.build)
-    }
-
     /// A standby region may lack acknowledged writes.
-    fn is_current(&self, id: NodeId) -> bool {
+    pub(super) fn is_current(&self, id: NodeId) -> bool {
         let view = self.cluster.view();
         !view.is_standby(id) && !view.is_witness(id)
     }
+
+    /// The other nodes that are up and may have every acknowledged write, with their roles.
+    fn current_peers(&self) -> Vec<(NodeId, Role)> {
+        let (me, view) = (self.cluster.node_id(), self.cluster.view());
+        let members = self.cluster.liveness().members;
+        let peers = members.values().filter(|peer| peer.id != me && peer.is_up());
+        peers
+            .filter(|peer| !view.is_standby(peer.id) && !view.is_witness(peer.id))
+            .map(|peer| (peer.id, peer.member.role))
+            .collect()
+    }
+
+    /// The nodes that can search for one that lacks a log: the readers, or else the data nodes that host all logs.
+    fn hosts_of_all_logs(&self) -> Vec<NodeId> {
+        let peers = self.current_peers();
+        let readers =
+            Vec::from_iter(peers.iter().filter(|(_, role)| *role == Role::Reader).map(|(id, _)| *id));
+        if !readers.is_empty() {
+            return readers;
+        }
+
+        let views = Vec::from_iter(self.shards.all().iter().map(|log| log.consensus().view()));
+        let ids = peers.into_iter().map(|(id, _)| id);
+        ids.filter(|id| views.iter().all(|view| view.members.contains_key(id))).collect()
+    }
+
+    /// Whether a read-only script that names a search command should run where the indexes are. Otherwise only its searches fail.
+    pub(crate) fn runs_at_indexes(&self, command: &Command) -> bool {
+        if !lacks_logs(self) || !self.hosts_of_all_logs().is_empty() {
+            return true;
+        }
+
+        // While the readers are down, a function still runs, because the search may be in another one of its library.
+        self.has_reader() && command.nested != Nested::Script(ScriptSource::Function)
+    }
+
+    fn has_reader(&self) -> bool {
+        self.cluster.view().members.values().any(|member| member.role == Role::Reader)
+    }
+
+    /// Whether this node builds indexes that the other nodes may already have. Other builds happen on all nodes at once.
+    fn builds_alone(&self) -> bool {
+        let has_lacked_logs = &self.search.forwarder.has_lacked_logs;
+        if has_lacked_logs.get() {
+            has_lacked_logs.set(self.search_status().iter().any(|index| index.build.is_pending()));
+        }
+        has_lacked_logs.get() || self.cluster.first_index_build().is_some()
+    }
 }
 
-/// The result of a search from another node. `None` if this node should execute it, or if no other one can.
-pub(super) async fn forward(call: &Rc<Invocation>) -> Option<Result<Encoded, CommandError>> {
-    let (node, connection, me) = (&call.node, &call.connection, call.node.cluster.node_id());
-    let may_forward = is_query(call.command.search)
-        && call.args.iter().map(|arg| arg.len() + size_of::<u64>()).sum::<usize>() <= CHUNK_BYTES
-        && node.is_current(me)
+/// Executes a query or `FT.DROPINDEX DD` with `execute_here`, or else on another node.
+pub(super) async fn execute_anywhere(
+    call: &Rc<Invocation>,
+    execute_here: impl AsyncFnOnce(&Rc<Invocation>) -> Result<Encoded, CommandError>,
+) -> Result<Encoded, CommandError> {
+    let node = &call.node;
+    if !lacks_logs(node) {
+        if node.builds_alone()
+            && let Some(result) = Box::pin(forward_during_build(call)).await
+        {
+            return result;
+        }
+
+        match execute_here(call).await {
+            // A replica has moved away meanwhile.
+            Err(error) if lacks_logs(node) && !error.text().starts_with("UNKNOWN") => {}
+            result => return result,
+        }
+    }
+    Box::pin(forward_command(call)).await
+}
+
+/// The result of a query from another node. `None` if this node should execute it, or if no other one can.
+async fn forward_during_build(call: &Invocation) -> Option<Result<Encoded, CommandError>> {
+    let (node, connection) = (&*call.node, &*call.connection);
+    // FT.INFO reports the progress of this node.
+    let may_forward = !matches!(call.command.search, Some(SearchCommand::Info | SearchCommand::DropIndex))
+        && node.is_current(node.cluster.node_id())
         && node.build_of(connection.db.get(), &call.args[1])?.is_pending();
     if !may_forward {
         return None;
     }
-    let checked = async {
-        node.await_forwarded(connection).await?;
-        read_barrier(&node.replica).await?;
-        Query::of(call).definition()
-    };
-    if let Err(error) = checked.await {
+    if let Err(error) = check_here(call).await {
         return Some(Err(error));
     }
 
-    let members = node.cluster.liveness().members;
-    let peers = members.values().filter(|peer| peer.id != me && peer.is_up() && node.is_current(peer.id));
-    let mut peers = Vec::from_iter(peers.map(|peer| peer.id));
-    // Connections take turns with the other nodes.
-    let first = connection.id as usize % peers.len().max(1);
-    peers.rotate_left(first);
-    for peer in peers {
-        let Some(result) = execute_at(call, peer).await else { continue };
+    let job = Job { node, connection, kind: SearchKind::Query, payload: &payload_of(call) };
+    let peers = node.current_peers().into_iter().map(|(id, _)| id).collect();
+    for peer in job.in_order(peers) {
+        let result = match job.execute_at(peer, false).await {
+            Ok(reply) => Ok(reply),
+            Err(Failure::Final(error)) => Err(error),
+            Err(Failure::Building | Failure::Refused(_) | Failure::Lost) => continue,
+        };
         node.search.forwarded.update(|count| count + 1);
-        // A later read of the local state must not be older than this reply.
-        if connection.modes.readonly.get()
-            && let Err(error) = quorate_txn::read_barrier(&node.gateway, 0..node.shards.all().len()).await
-        {
-            return Some(Err(error));
-        }
         return Some(result);
     }
     None
 }
 
-async fn execute_at(call: &Invocation, peer: NodeId) -> Option<Result<Encoded, CommandError>> {
-    let (node, connection) = (&call.node, &call.connection);
-    let ask = |request| {
-        node.replica.consensus().call_search(peer, request, POLL_TIME + node.config.write_timeout())
-    };
-    let request = SearchRequest::Execute {
-        db: connection.db.get(),
-        user: connection.auth.user.get(),
-        is_resp3: connection.protocol.get() == Protocol::Resp3,
-        args: call.args.clone(),
-    };
-    let mut response = ask(request).await?;
-    let (id, mut reply, total) = loop {
-        response = match response {
-            SearchResponse::Unavailable => return None,
-            SearchResponse::Error(text) => return Some(Err(CommandError::new(text))),
-            SearchResponse::Chunk { id, bytes, total } => break (id, bytes, total),
-            SearchResponse::Running(_) if connection.input.is_closed() => return Some(Err(CLIENT_GONE)),
-            SearchResponse::Running(id) => ask(SearchRequest::Fetch { id, offset: 0 }).await?,
+/// Executes a command on a node that hosts all logs.
+async fn forward_command(call: &Invocation) -> Result<Encoded, CommandError> {
+    let (node, connection) = (&*call.node, &*call.connection);
+    check_here(call).await?;
+
+    let is_drop = call.command.search == Some(SearchCommand::DropIndex);
+    let kind = if is_drop { SearchKind::Drop } else { SearchKind::Query };
+    let reply = Job { node, connection, kind, payload: &payload_of(call) }.execute_at_any_host().await?;
+
+    // WAIT counts from the drop. The drop is done, so a failure of the barrier is not one of the command.
+    if is_drop && read_barrier(&node.replica).await.is_ok() {
+        connection.position.written.set(node.replica.with_keyspace(|k| k.index()));
+    }
+    Ok(reply)
+}
+
+/// Checks the index and the permissions, so that a denial is in the ACL log of the client's node. The other node checks both at its cut.
+async fn check_here(call: &Invocation) -> Result<(), CommandError> {
+    call.node.await_forwarded(&call.connection).await?;
+    if Query::of(call).is_allowed() {
+        return Ok(());
+    }
+
+    // The local state may lack an acknowledged change of the index or the user.
+    read_barrier(&call.node.replica).await?;
+    Query::of(call).definition().map(drop)
+}
+
+fn payload_of(call: &Invocation) -> Vec<u8> {
+    let mut batch = BatchBuilder::new();
+    batch.command_by(call.connection.auth.user.get(), call.connection.db.get(), &call.args());
+    batch.finish_alone()
+}
+
+impl Job<'_> {
+    /// Tries the nodes that host all logs in turn. It waits for an index only if no node has a complete one.
+    pub(super) async fn execute_at_any_host(&self) -> Result<Encoded, CommandError> {
+        let forwarder = &self.node.search.forwarder;
+        forwarder.has_lacked_logs.set(true);
+
+        let peers = self.in_order(self.node.hosts_of_all_logs());
+        let mut attempts = VecDeque::from_iter(peers.into_iter().map(|peer| (peer, false)));
+        let mut error = if attempts.is_empty() && !self.node.has_reader() { NO_READER } else { NO_ANSWER };
+
+        while let Some((peer, is_building)) = attempts.pop_front() {
+            match self.execute_at(peer, is_building || attempts.is_empty()).await {
+                Ok(reply) => return Ok(reply),
+                Err(Failure::Final(error)) => return Err(error),
+                Err(Failure::Building) => {
+                    attempts.push_back((peer, true));
+                    continue;
+                }
+                Err(Failure::Refused(refusal)) => error = refusal,
+                // A second node would delete the documents that clients have written since.
+                Err(Failure::Lost) if self.kind == SearchKind::Drop => return Err(DROP_INTERRUPTED),
+                Err(Failure::Lost) => {}
+            }
+            forwarder.failures.borrow_mut().insert(peer, Instant::now());
+        }
+        Err(error)
+    }
+
+    /// Connections take turns with the nodes. Those that have just failed come last.
+    fn in_order(&self, mut peers: Vec<NodeId>) -> Vec<NodeId> {
+        let first = self.connection.id as usize % peers.len().max(1);
+        peers.rotate_left(first);
+
+        let mut failures = self.node.search.forwarder.failures.borrow_mut();
+        failures.retain(|_, at| at.elapsed() < AVOIDED_FOR);
+        peers.sort_by_key(|peer| failures.get(peer).copied());
+        peers
+    }
+
+    async fn execute_at(&self, peer: NodeId, may_wait: bool) -> Result<Encoded, Failure> {
+        let (node, connection) = (self.node, self.connection);
+        // Whether a drop has begun is unknown once it is sent, so a node that has just failed must not get it.
+        let is_reached = node.replica.consensus().takes_searches(peer, self.kind == SearchKind::Drop).await;
+        if !is_reached {
+            return Err(Failure::Refused(NO_ANSWER));
+        }
+
+        let (uploaded, rest) = self.upload(peer).await?;
+        let search = ForwardedSearch {
+            kind: self.kind,
+            db: connection.db.get(),
+            user: connection.auth.user.get(),
+            is_resp3: connection.protocol.get() == Protocol::Resp3,
+            may_wait,
+            uploaded,
+            payload: rest.to_vec(),
         };
-    };
-    if total > node.search_bytes_max() {
-        return None;
-    }
+        let reply = self.download(peer, SearchRequest::Execute(search)).await?;
 
-    let held = node.process.search_memory.hold(total);
-    reply.reserve_exact(total.saturating_sub(reply.len()));
-    while reply.len() < total {
-        match ask(SearchRequest::Fetch { id, offset: reply.len() }).await? {
-            SearchResponse::Chunk { bytes, .. } if !bytes.is_empty() => reply.extend(bytes),
-            _ => return None,
+        // A later read of the local state must not be older than this reply.
+        if connection.modes.readonly.get() && self.kind != SearchKind::Drop {
+            let logs = node.shards.all().iter().enumerate();
+            let hosted = logs.filter(|(_, log)| !log.is_non_hosting()).map(|(number, _)| number);
+            quorate_txn::read_barrier(&node.gateway, hosted).await.map_err(Failure::Final)?;
         }
+        Ok(reply)
     }
-    drop(held);
-    Some(Encoded::new(node, reply))
-}
 
-/// Serves the requests of other nodes.
-pub(super) async fn run(node: Rc<Node>) {
-    let mut calls = node.replica.consensus().search_calls();
-    while let Some((request, sender)) = calls.recv().await {
-        let node = node.clone();
-        spawn_local(async move { drop(sender.send(respond(&node, request).await)) });
-    }
-}
-
-async fn respond(node: &Rc<Node>, request: SearchRequest) -> SearchResponse {
-    let searches = &node.search.served;
-    let (db, user, is_resp3, args) = match request {
-        SearchRequest::Fetch { id, offset } => return searches.fetch(id, offset).await,
-        SearchRequest::Execute { db, user, is_resp3, args } => (db, user, is_resp3, args),
-    };
-    let command = args.first().and_then(|name| lookup(name)).filter(|command| is_query(command.search));
-    let is_complete = args.get(1).is_some_and(|name| node.build_of(db, name) == Some(Build::Complete));
-    let is_ready =
-        is_complete && node.cluster.not_ready().is_none() && node.is_current(node.cluster.node_id());
-    let Some(command) = command.filter(|_| is_ready) else { return SearchResponse::Unavailable };
-
-    let connection = node.unlisted_connection(String::new(), String::new());
-    connection.db.set(db);
-    connection.auth.user.set(user);
-    connection.protocol.set(if is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 });
-    let call = Invocation { node: node.clone(), connection, command, args, running_time: Cell::default() };
-
-    searches.last_id.update(|id| id + 1);
-    // A node that has restarted must not answer with a part of another reply.
-    let id = (node.replica.consensus().identity().start() << 40) | searches.last_id.get();
-    searches.by_id.borrow_mut().insert(id, Served { result: None, asked: Instant::now() });
-    spawn_local(serve(id, Rc::new(call)));
-    searches.fetch(id, 0).await
-}
-
-/// Executes a search and keeps its reply, as long as the caller asks for it.
-async fn serve(id: u64, call: Rc<Invocation>) {
-    let searches = &call.node.search.served;
-    let execute = async {
-        let result = query::execute_here(&call).await;
-        searches.by_id.borrow_mut().entry(id).and_modify(|served| served.result = Some(result));
-        searches.ended.notify_waiters();
-        std::future::pending().await
-    };
-    let is_wanted =
-        || searches.by_id.borrow().get(&id).is_some_and(|served| served.asked.elapsed() < ABANDONED_AFTER);
-    let abandoned = async {
-        while is_wanted() {
-            clock::sleep(POLL_TIME).await;
+    /// Sends all chunks of the payload but the last. Returns their ID, if there are any, and the last chunk.
+    async fn upload(&self, peer: NodeId) -> Result<(Option<u64>, &[u8]), Failure> {
+        let (mut id, mut rest) = (None, self.payload);
+        while rest.len() > CHUNK_BYTES {
+            let (chunk, after) = rest.split_at(CHUNK_BYTES);
+            match self.ask(peer, SearchRequest::Upload { id, bytes: chunk.to_vec() }).await {
+                Some(SearchResponse::Running(given)) => id = Some(given),
+                Some(SearchResponse::Refused(text)) => return Err(refusal(peer, text)),
+                _ => return Err(Failure::Refused(NO_ANSWER)),
+            }
+            rest = after;
         }
-    };
-    tokio::select! {
-        biased;
-        () = execute => {}
-        () = abandoned => {}
+        Ok((id, rest))
     }
-    searches.by_id.borrow_mut().remove(&id);
-}
 
-impl Searches {
-    /// The last chunk removes the search.
-    async fn fetch(&self, id: u64, offset: usize) -> SearchResponse {
-        let deadline = Instant::now() + POLL_TIME;
-        let is_running = || self.by_id.borrow().get(&id).is_some_and(|served| served.result.is_none());
-        while is_running() && clock::timeout_at(deadline, self.ended.notified()).await.is_ok() {}
+    /// Sends the request that starts the search, and fetches the whole reply.
+    async fn download(&self, peer: NodeId, mut request: SearchRequest) -> Result<Encoded, Failure> {
+        let (id, mut bytes, total) = loop {
+            let has_begun = matches!(request, SearchRequest::Fetch { .. });
+            request = match self.ask(peer, request).await.ok_or(Failure::Lost)? {
+                SearchResponse::Unavailable if has_begun => return Err(Failure::Lost),
+                SearchResponse::Unavailable => return Err(Failure::Refused(NO_ANSWER)),
+                SearchResponse::Building => return Err(Failure::Building),
+                SearchResponse::Refused(text) => return Err(refusal(peer, text)),
+                SearchResponse::Error(text) => return Err(Failure::Final(CommandError::new(text))),
+                SearchResponse::Chunk { id, bytes, total } => break (id, bytes, total),
+                SearchResponse::Running(_)
+                    if self.kind == SearchKind::Query && self.connection.input.is_closed() =>
+                {
+                    return Err(Failure::Final(CLIENT_GONE));
+                }
+                SearchResponse::Running(id) => SearchRequest::Fetch { id, offset: 0 },
+            };
+        };
 
-        let mut searches = self.by_id.borrow_mut();
-        let Some(served) = searches.get_mut(&id) else { return SearchResponse::Unavailable };
-        served.asked = Instant::now();
-        let (response, is_last) = match &served.result {
-            None => (SearchResponse::Running(id), false),
-            Some(Err(error)) if is_of_node(error) => (SearchResponse::Unavailable, true),
-            Some(Err(error)) => (SearchResponse::Error(error.text().to_owned()), true),
-            Some(Ok(reply)) => {
-                let rest = reply.bytes.get(offset..).unwrap_or_default();
-                let bytes = rest[..rest.len().min(CHUNK_BYTES)].to_vec();
-                (SearchResponse::Chunk { id, bytes, total: reply.bytes.len() }, rest.len() <= CHUNK_BYTES)
+        // The other node may have far more memory than this one.
+        let mut charge = self.node.replica.memory().charge(MemoryUse::Replies);
+        if total > OUTPUT_BYTES_MAX || (!charge.try_set(total) && total > REFUSABLE_BYTES) {
+            return Err(Failure::Final(NO_MEMORY_FOR_REPLY));
+        }
+        let held = self.node.process.search_memory.hold(total);
+        bytes.reserve_exact(total.saturating_sub(bytes.len()));
+
+        while bytes.len() < total {
+            match self.ask(peer, SearchRequest::Fetch { id, offset: bytes.len() }).await {
+                Some(SearchResponse::Chunk { bytes: chunk, .. }) if !chunk.is_empty() => bytes.extend(chunk),
+                _ if is_injected(Bug::ForwardedReplyIsPartial) => {
+                    return Ok(Encoded { bytes, _charge: charge, _held: held });
+                }
+                _ => return Err(Failure::Lost),
+            }
+        }
+        debug_assert_eq!(bytes.len(), total, "all chunks belong to one reply");
+        Ok(Encoded { bytes, _charge: charge, _held: held })
+    }
+
+    /// `None` if the node does not respond in time, or is found to be down before that.
+    async fn ask(&self, peer: NodeId, request: SearchRequest) -> Option<SearchResponse> {
+        let node = self.node;
+        let is_down = async {
+            loop {
+                clock::sleep(LIVENESS_INTERVAL).await;
+                if !node.cluster.liveness().members.get(&peer).is_some_and(|peer| peer.is_up()) {
+                    break;
+                }
             }
         };
-        if is_last {
-            searches.remove(&id);
+        let limit = POLL_TIME + node.config.write_timeout();
+        tokio::select! {
+            biased;
+            response = node.replica.consensus().call_search(peer, request, limit) => response,
+            () = is_down => None,
         }
-        response
     }
+}
+
+/// `CLUSTERDOWN` would make clients and proxies leave this node, which is not the one that has failed.
+fn refusal(peer: NodeId, text: String) -> Failure {
+    Failure::Refused(CommandError::new(match text.strip_prefix("CLUSTERDOWN ") {
+        Some(why) => format!("TRYAGAIN node {peer} searches for this node, and has failed: {why}"),
+        None => text,
+    }))
 }

@@ -29,6 +29,7 @@ use quorate_search::info::Build;
 use quorate_search::{Definition, Graphs, Index, Statistics, TransientMemory};
 use tokio::sync::Notify;
 
+use super::cut::LACKS_LOGS;
 use crate::node::Node;
 use database::{DatabaseIndexes, Queued};
 use indexes::Indexes;
@@ -48,8 +49,6 @@ const SMALL_BACKLOG: usize = 4096;
 
 const NOT_READY: CommandError =
     CommandError::fixed("LOADING this node has not caught up with the cluster yet");
-const NOT_HOSTED: CommandError =
-    CommandError::fixed("ERR this node does not host all shards: ask a node with --role reader");
 const DISABLED: CommandError = CommandError::fixed(
     "ERR this node builds no search indexes, because search-indexing is no: ask another node",
 );
@@ -130,7 +129,7 @@ impl Indexer {
             let missing = match node.is_configured.get() {
                 false => NOT_READY,
                 true if indexes.is_disabled => DISABLED,
-                true => NOT_HOSTED,
+                true => LACKS_LOGS,
             };
             let (database, number) = indexes.find(db, &definition.name).ok_or(missing)?;
             Ok(Some(f(database, number, logs)))
@@ -224,7 +223,7 @@ enum SliceEnd {
 /// they would come too late, and then with large errors in the estimates of what the queues will free.
 fn is_outrun(node: &Node) -> bool {
     let (limit, worst_case) =
-        (node.config.maxmemory(), node.search.indexer.indexes.borrow().worst_case_bytes() as u64);
+        (node.config.own_maxmemory(), node.search.indexer.indexes.borrow().worst_case_bytes() as u64);
     limit > 0
         && worst_case > margin_bytes(limit) / 16
         && (node.process.memory)().saturating_sub(node.uncounted_memory()) + worst_case > limit

@@ -4,7 +4,8 @@
 //! |---|---|
 //! | `indexer` | keeps the indexes current |
 //! | `first_build` | reports the build after a start to the health checks |
-//! | `forwarding` | passes searches to another node during that build |
+//! | `forwarding` | passes searches to another node during that build, or if this one lacks a log |
+//! | `serving`, `relayed_reply` | executes the searches of other nodes; the reply of a forwarded transaction |
 //! | `cut` | finds an instant at which the local replicas may be searched |
 //! | `query` | FT.SEARCH, FT.AGGREGATE, FT.TAGVALS and FT.INFO |
 //! | `scheduler` | runs the queries in slices |
@@ -21,7 +22,9 @@ mod first_build;
 mod forwarding;
 pub(crate) mod indexer;
 pub(crate) mod query;
+mod relayed_reply;
 mod scheduler;
+mod serving;
 
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -54,7 +57,8 @@ pub(crate) struct Search {
     cuts: cut::LockedCuts,
     scheduler: scheduler::Scheduler,
     cursors: cursors::Cursors,
-    served: forwarding::Searches,
+    served: serving::Searches,
+    forwarder: forwarding::Forwarder,
     forwarded: Cell<u64>,
     queries: Cell<u64>,
     timeouts: Cell<u64>,
@@ -74,7 +78,8 @@ impl Search {
             queries: Cell::new(0),
             timeouts: Cell::new(0),
             refused_while_loading: Cell::new(0),
-            served: forwarding::Searches::default(),
+            served: Default::default(),
+            forwarder: Default::default(),
             forwarded: Cell::new(0),
             write_stalls: Cell::new(0),
         }
@@ -87,7 +92,7 @@ pub(crate) fn spawn_tasks(node: &Rc<Node>) {
     spawn_local(cut::run_locked_cuts(node.clone()));
     spawn_local(scheduler::run(node.clone()));
     spawn_local(cursors::run(node.clone()));
-    spawn_local(forwarding::run(node.clone()));
+    spawn_local(serving::run(node.clone()));
     first_build::report(node.clone());
 }
 

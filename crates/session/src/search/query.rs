@@ -65,6 +65,16 @@ impl<'a> Query<'a> {
         Self { node, connection, db, command, args: call.args(), protocol, context: CallContext::Client }
     }
 
+    /// Whether the index exists in the local state, and the user may use it. A denial is not logged.
+    pub(super) fn is_allowed(&self) -> bool {
+        let Self { node, connection, command, args, .. } = self;
+        let (user, writes) = (connection.auth.user.get(), command.search == Some(SearchCommand::DropIndex));
+        node.index_definition(self.db, args[1]).is_some_and(|definition| {
+            node.replica
+                .with_keyspace(|k| k.check_index_access(user, command, args, &definition, writes).is_ok())
+        })
+    }
+
     /// Checks the user's permissions for an index, and logs a denial.
     pub(super) fn authorize(&self, definition: &Definition) -> Result<(), CommandError> {
         let Self { node, connection, command, args, .. } = self;
@@ -173,12 +183,7 @@ pub(super) async fn start_at_cut<T: 'static>(
 
 /// Executes a query of a client.
 pub(crate) async fn execute(call: &Rc<Invocation>) -> Result<Encoded, CommandError> {
-    if call.node.cluster.first_index_build().is_some()
-        && let Some(result) = Box::pin(forwarding::forward(call)).await
-    {
-        return result;
-    }
-    execute_here(call).await
+    forwarding::execute_anywhere(call, execute_here).await
 }
 
 /// Executes a query on this node's index.

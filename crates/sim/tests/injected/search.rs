@@ -7,7 +7,7 @@ use quorate_sim::Settings;
 use quorate_sim::checkers::{Promise, Violation};
 
 use super::Scenario;
-use super::cross_shard::{self, ask, key_in, unless};
+use super::cross_shard::{self, ask, key_in, say, unless};
 use super::lab::{Lab, MS, SECOND};
 use crate::simulation::searches::Searches;
 
@@ -16,6 +16,9 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::SearchOvertakesWrites, workload_with_a_slow_follower, 4),
     (Bug::IndexMissesChange, workload_with_a_slow_follower, 4),
     (Bug::SearchIgnoresCut, workload_with_a_slow_log, 8),
+    (Bug::SearchSkipsReadIndex, workload_with_a_slow_reader, 4),
+    (Bug::SearchSkipsReadIndex, reader_lags, 1),
+    (Bug::ForwardedReplyIsPartial, reader_dies_during_a_reply, 1),
     (Bug::SearchIgnoresDueExpiry, documents_expire_on_an_idle_cluster, 1),
     (Bug::IndexKeepsExpired, expired_document_is_not_reclaimed, 1),
     (Bug::SearchDuringBackfill, index_is_created_after_its_documents, 1),
@@ -51,6 +54,61 @@ fn workload_with_a_slow_log(seed: u64) -> Vec<Violation> {
     let mut lab = cross_shard::lab(seed, Settings::default());
     lab.delay(1, 3, 5 * MS);
     run_workload(lab, seed)
+}
+
+/// Four data nodes, of which some lack a log, and then the readers. Also returns a node that lacks one.
+fn spread_cluster(seed: u64, readers: usize) -> (Lab, usize) {
+    let settings = Settings { learners: 1 + readers, readers, ..Settings::default() };
+    let settings =
+        settings.with("shard-logs", "separate").with("shards", "3").with("shard-placement", "spread");
+    let mut lab = Lab::new(seed, 4 + readers, settings);
+    lab.run_for(5 * SECOND);
+
+    let gateway = lab.c.numbers().find(|n| lab.c.is_non_hosting(*n, 1));
+    let gateway = gateway.unwrap_or_else(|| panic!("all nodes host log 1{}", lab.c.describe()));
+    (lab, gateway)
+}
+
+fn workload_with_a_slow_reader(seed: u64) -> Vec<Violation> {
+    let (mut lab, _) = spread_cluster(seed, 1);
+    (1..=4).for_each(|n| lab.delay(n, 5, 5 * MS));
+    run_workload(lab, seed)
+}
+
+/// Only the request of the gateway node reaches the reader at once.
+fn reader_lags(seed: u64) -> Vec<Violation> {
+    let (mut lab, gateway) = spread_cluster(seed, 1);
+    let line = lab.connect(gateway);
+    execute(&mut lab, line, &[CREATE, COUNT]);
+
+    (1..=4).filter(|n| *n != gateway).for_each(|n| lab.delay(n, 5, 50 * MS));
+    execute(&mut lab, line, &[&format!("HSET {} color red", key_in(1, "d:"))]);
+    expect(&mut lab, line, 1)
+}
+
+/// The reply has 16 chunks, each of which takes 20 ms. Either reader may be the first choice, so each dies in turn.
+fn reader_dies_during_a_reply(seed: u64) -> Vec<Violation> {
+    const ALL: &str = "FT.SEARCH docs * TIMEOUT 0";
+    let (mut lab, gateway) = spread_cluster(seed, 2);
+    let line = lab.connect(gateway);
+    execute(&mut lab, line, &[CREATE, &format!("HSET d:1 color red padding {}", "x".repeat(2 << 20))]);
+    let whole = ask(&mut lab, line, ALL);
+    assert_eq!(whole.as_ref().and_then(Value::as_array).map(<[_]>::len), Some(3));
+
+    let mut is_whole = true;
+    for reader in [5, 6] {
+        lab.delay(gateway, reader, 20 * MS);
+        say(&mut lab, line, ALL);
+        lab.run_for(150 * MS);
+        lab.c.crash(reader);
+        is_whole = lab.hear(line) == whole;
+        if !is_whole {
+            break;
+        }
+        lab.c.start(reader);
+        lab.run_for(3 * SECOND);
+    }
+    unless(&lab, is_whole, Promise::Linearizable, "a search does not return the whole document".to_owned())
 }
 
 /// Executes commands that must succeed.

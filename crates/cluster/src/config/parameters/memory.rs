@@ -21,7 +21,8 @@ pub(super) const MEMORY: &[Parameter] = &[
         "Sets the memory limit, which is compared with the leader's `used_memory` in INFO, excluding queues, the log cache and a \
          snapshot in progress. Above it, keys are evicted according to `maxmemory-policy`. If no key can be evicted, commands that \
          may need memory are rejected with `-OOM` and not applied, on every node and also in transactions and scripts. Every node \
-         needs this much memory plus `queue-memory-limit`. 0 means no limit.",
+         needs this much memory plus `queue-memory-limit`. It does not apply to the \
+         [readers of a spread cluster](../operations/placement.md#search-in-a-spread-cluster). 0 means no limit.",
     ),
     node("activedefrag", Kind::Bool, "yes").doc(
         "Enables [defragmentation](../operations/sizing.md#defragmentation), which returns the memory of deleted values to the system.",

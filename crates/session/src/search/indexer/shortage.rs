@@ -36,7 +36,7 @@ impl Shortage {
             });
         }
 
-        let maxmemory = node.config.maxmemory();
+        let maxmemory = node.config.own_maxmemory();
         let margin = margin_bytes(maxmemory);
         let excess = in_use.saturating_sub(maxmemory).saturating_sub(margin);
         let is_short =
