@@ -1,14 +1,50 @@
 //! The log that each node retains for backups.
 //!
-//! The shipping node can fail before it has written all entries, and its successor then needs them. Only the shipping node knows how far
-//! the log is shipped, so every node retains the entries of the last minute.
+//! The shipping node can fail before it has written all entries, and its successor then needs them. It may also lag, and read a shard
+//! from other nodes. So it announces how far the log is shipped, and every node retains the rest. Every node also retains the entries of the
+//! last minute, because it may have heard nothing yet, and cluster versions below 9 have no announcements.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use quorate_env::Instant;
+use quorate_replica::Replica;
 
 const RETENTION_PERIOD: Duration = Duration::from_secs(60);
+/// An unchanged position is repeated at this interval, for the nodes that have restarted or joined.
+const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The last announcement of this node, and its time.
+#[derive(Default)]
+pub(crate) struct Announcer(Option<(Vec<Option<u64>>, Instant)>);
+
+impl Announcer {
+    /// Returns the last shipped entry of each shard. `own` is `Some` on the shipping node, which then announces the result. Its list is
+    /// empty until it has read the location, and it then repeats what its predecessor has announced.
+    pub(crate) fn shipped(&mut self, replicas: &[Replica], own: Option<&[Option<u64>]>) -> Vec<Option<u64>> {
+        let first = replicas[0].consensus();
+        if !first.shares_unshipped_log() {
+            return own.unwrap_or_default().to_vec();
+        }
+
+        for (replica, index) in replicas.iter().zip(own.unwrap_or_default()) {
+            replica.consensus().set_shipped(*index);
+        }
+        let shipped = Vec::from_iter(replicas.iter().map(|replica| replica.consensus().shipped()));
+
+        // A node that has heard nothing must not make the others forget.
+        let has_news = own.is_some_and(|own| !own.is_empty() || shipped.iter().any(Option::is_some));
+        let is_due = self
+            .0
+            .as_ref()
+            .is_none_or(|(last, at)| *last != shipped || at.elapsed() >= ANNOUNCEMENT_INTERVAL);
+        if has_news && is_due {
+            first.announce_shipped(&shipped);
+            self.0 = Some((shipped.clone(), Instant::now()));
+        }
+        shipped
+    }
+}
 
 /// Samples of the applied index of each shard, oldest first.
 #[derive(Default)]

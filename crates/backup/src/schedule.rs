@@ -27,7 +27,7 @@ use crate::compression::Recipients;
 use crate::expiry::Policy;
 use crate::memory_store::MemoryStore;
 use crate::progress::{Progress, WarningKind};
-use crate::retention::Retention;
+use crate::retention::{Announcer, Retention};
 use crate::runtime::{Runtime, block_on, sleep};
 use crate::s3::Credentials;
 use crate::saver::Saver;
@@ -205,7 +205,7 @@ impl Schedule {
 
     /// Updates the status and the log retention. Runs on the event loop, so that it continues while a request to the store hangs.
     async fn update_status(self, node: Rc<Node>, requested: Arc<AtomicU64>) {
-        let mut retention = Retention::default();
+        let (mut retention, mut announcer) = (Retention::default(), Announcer::default());
         loop {
             let (stats, is_enabled) = (self.progress.stats(), !self.config.backup_to().is_empty());
             let has_cause = stats.warnings.keys().any(|kind| *kind != WarningKind::Space);
@@ -226,8 +226,12 @@ impl Schedule {
             let replicas = node.replicas();
             let applied =
                 replicas.iter().map(|replica| replica.with_keyspace(|keyspace| keyspace.index())).collect();
-            for (replica, index) in
-                replicas.iter().zip(retention.advance(Instant::now(), applied, &stats.shipped))
+            if !is_enabled {
+                replicas.iter().for_each(|replica| replica.consensus().set_shipped(None));
+            }
+            let own = (is_enabled && self.is_shipping_node()).then_some(&stats.shipped[..]);
+            let shipped = announcer.shipped(replicas, own);
+            for (replica, index) in replicas.iter().zip(retention.advance(Instant::now(), applied, &shipped))
             {
                 replica.retain_log_after(Some(index).filter(|_| is_enabled));
             }

@@ -50,6 +50,7 @@ impl Store {
             Self::Bucket(bucket) => bucket.list(),
             Self::Directory(dir) => list_dir(dir),
             Self::Memory(memory) => {
+                memory.check_available()?;
                 Ok(memory.files().iter().map(|(file, bytes)| (file.clone(), bytes.len() as u64)).collect())
             }
         }
@@ -172,6 +173,7 @@ impl NewFile<'_> {
         match self {
             Self::Bucket(file) => file.finish(),
             Self::Memory(memory, name, contents) => {
+                memory.check_available()?;
                 let bytes = contents.len() as u64;
                 memory.files().insert(name, contents.into());
                 Ok(bytes)

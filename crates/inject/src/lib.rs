@@ -692,6 +692,10 @@ ProxyRepeatsWrites,
     RemovalIgnoresTimeline,
     /// Backups continue a chain by its last index and term, although these repeat after a volume restore.
     BackupTrustsIndex,
+    /// Backups skip the entries that the replica which they read lacks, although another one has them.
+    BackupReadsOneReplica,
+    /// The last replica that has the unshipped log of a shard moves without waiting for the backups.
+    MoveDropsUnshippedLog,
     /// A restore applies an archived log file that follows another history.
     RestoreJoinsHistories,
     /// Nodes that return after a forced recovery keep serving although they reach the recovered cluster (R194).

@@ -267,6 +267,10 @@ async fn change_membership(cluster: &Cluster, shard: &Consensus) -> Option<Resul
         for new in voters.iter().filter(|id| !view.voters.contains(id)) {
             cluster.has_replica(shard, *new).await?.then_some(())?;
         }
+        // The repair of a shard never waits.
+        if view.voters.iter().all(|id| is_there(&id)) && shard.move_waits_for_backups(&voters).await {
+            return None;
+        }
         return Some(shard.set_voters(voters).await);
     }
     let gone = view.members.keys().find(|id| !wanted.members.contains_key(id))?;

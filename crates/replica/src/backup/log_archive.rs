@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-use bytes::{Buf, BufMut, Bytes};
+use bytes::{Buf, Bytes};
 use quorate_env::Env;
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::SHARDS_MAX;
@@ -19,27 +19,12 @@ use super::Base;
 use super::position::{BatchId, PositionId};
 use crate::backup;
 use crate::codec::EntryKind;
+pub(crate) use crate::codec::archived_entry::append_entry;
+use crate::codec::archived_entry::{FRAME_BYTES, HEAD_BYTES};
 use crate::codec::unsupported_version::other_version;
 
 /// The first bytes of an archived log file. The last byte is the format version.
 pub const MAGIC: &[u8; 8] = b"QUORLOG\x01";
-/// Size of an entry's length and checksum.
-const FRAME_BYTES: usize = 8;
-/// Size of an entry's index, term and kind.
-const HEAD_BYTES: usize = 17;
-
-/// Appends an encoded entry to `out`.
-pub(crate) fn append_entry(out: &mut Vec<u8>, entry: &Entry) {
-    let begin = out.len();
-    out.put_u32_le((HEAD_BYTES + entry.payload.len()) as u32);
-    out.put_u32_le(0);
-    out.put_u64_le(entry.index);
-    out.put_u64_le(entry.term);
-    out.put_u8(entry.kind);
-    out.put_slice(&entry.payload);
-    let crc = crc32c::crc32c(&out[begin + FRAME_BYTES..]);
-    out[begin + 4..begin + FRAME_BYTES].copy_from_slice(&crc.to_le_bytes());
-}
 
 /// Decodes the entries that follow the magic. The error describes the damage.
 pub(crate) fn entries(mut bytes: Bytes) -> Result<VecDeque<Entry>, &'static str> {

@@ -1,8 +1,10 @@
 //! Encoding of Raft log entries, votes and messages.
 //!
 //! - `v5`: the stable encoding of openraft's types.
+//! - `archived_entry`: an entry in the log archive.
 //! - `unsupported_version`: the error for data that another version wrote.
 
+pub(crate) mod archived_entry;
 pub(crate) mod unsupported_version;
 pub(crate) mod v5;
 

@@ -105,6 +105,7 @@ pub struct Consensus {
     pub(crate) search_inbox: super::search_calls::SearchInbox,
     pub(crate) witness_metadata: Arc<WitnessMetadata>,
     pub(crate) host_state: Arc<HostState>,
+    pub(crate) shipping: Arc<super::unshipped_log::Shipping>,
     pub(crate) snapshots: SnapshotStore,
     pub(crate) proposer: Proposer,
     pub(crate) freshness: Arc<ReadFreshness>,

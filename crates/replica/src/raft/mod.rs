@@ -22,10 +22,11 @@
 //! | `divergence` | compares digests with the other replicas |
 //! | `discards` | the promise and the barrier of a discarded request |
 //! | `repair_source` | serves good copies to damaged nodes |
+//! | `unshipped_log` | keeps the log that backups need within reach while replicas move |
 //! | `peer_discovery` | finds members whose addresses have changed |
 //! | `shard_bootstrap`, `shard_group`, `shard_hosts` | creating a shard, placing its leader, moving its replicas |
 //! | `monitoring` | the console's queries to other nodes |
-//! | `search_calls` | requests for the search cursors of other nodes |
+//! | `search_calls` | searches and cursor requests for other nodes |
 //! | `hot_keys`, `publish_inbox`, `witness` | hot-key samples, incoming Pub/Sub messages, metadata for witnesses |
 
 pub(crate) mod consensus;
@@ -59,6 +60,7 @@ pub(crate) mod shard_hosts;
 pub(crate) mod state_machine;
 mod stored_promise;
 pub(crate) mod timelines;
+mod unshipped_log;
 pub(crate) mod witness;
 
 use crate::types::TypeConfig;

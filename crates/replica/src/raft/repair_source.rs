@@ -33,22 +33,23 @@ impl RpcServer {
             RepairRequest::Entry { shard, index, term } => {
                 (self.payload_of(ShardId(shard), index, term).await?, None)
             }
-            RepairRequest::Snapshot { shard, index, is_for_witness } => {
-                let server = if shard == 0 { Some(self.clone()) } else { self.shards.get(ShardId(shard)) };
-                match server {
-                    Some(server) => server.snapshot_from(index, is_for_witness).await?.unzip(),
-                    None => (None, None),
-                }
-            }
+            RepairRequest::Snapshot { shard, index, is_for_witness } => match self.of_shard(shard) {
+                Some(server) => server.snapshot_from(index, is_for_witness).await?.unzip(),
+                None => (None, None),
+            },
             RepairRequest::History { shard } => {
-                let server = if shard == 0 { Some(self.clone()) } else { self.shards.get(ShardId(shard)) };
-                let report = server.map(|server| match server.is_complete_half(caller.hello.from) {
-                    // Without a leader, its commit index may lag behind that of the caller.
-                    true => server.history.report_whole_log_to(caller.hello.from),
-                    false => server.history.report_to(caller.hello.from),
-                });
+                let report =
+                    self.of_shard(shard).map(|server| match server.is_complete_half(caller.hello.from) {
+                        // Without a leader, its commit index may lag behind that of the caller.
+                        true => server.history.report_whole_log_to(caller.hello.from),
+                        false => server.history.report_to(caller.hello.from),
+                    });
                 (report.map(|report| GoodCopy::Bytes(encode(&report.positions))), None)
             }
+            RepairRequest::LogAfter { shard, index, term } => match self.of_shard(shard) {
+                Some(server) => (server.log_after(index, term).await?, None),
+                None => (None, None),
+            },
             RepairRequest::MayDiscard => {
                 let others = (1..).map_while(|shard| self.shards.get(ShardId(shard)));
                 let servers = Vec::from_iter(std::iter::once(self.clone()).chain(others));
@@ -58,6 +59,11 @@ impl RpcServer {
             }
         };
         respond(&self.proposer.env, &mut stream, copy).await
+    }
+
+    /// The server of a shard. `self` is that of shard 0.
+    fn of_shard(self: &Arc<Self>, shard: u32) -> Option<Arc<Self>> {
+        if shard == 0 { Some(self.clone()) } else { self.shards.get(ShardId(shard)) }
     }
 
     async fn payload_of(&self, shard: ShardId, index: u64, term: u64) -> io::Result<Option<GoodCopy>> {

@@ -88,6 +88,7 @@ pub(crate) struct RpcServer {
     pub(crate) search_inbox: super::search_calls::SearchInbox,
     pub(crate) witness_metadata: Arc<WitnessMetadata>,
     pub(crate) host_state: Arc<HostState>,
+    pub(crate) shipping: Arc<super::unshipped_log::Shipping>,
     pub(crate) digests: Arc<DigestHistory>,
     pub(crate) events: mpsc::UnboundedSender<Event>,
     /// The free space on this node's disk.
@@ -473,6 +474,11 @@ impl RpcServer {
             }
             Request::CopyStatus => Response::CopyStatus(self.host_state.status(&self.raft)),
             Request::DigestAt(index) => Response::Digest(self.digests.at(index)),
+            Request::Position(index) => Response::Position(self.report_position(index)),
+            Request::Shipped(shipped) => {
+                self.note_shipped(&shipped);
+                Response::Done(String::new())
+            }
             Request::ContentsAt(point) => Response::Contents {
                 state: self.digests.contents_at(point),
                 is_restarting: self.identity.integrity().is_restarting(),

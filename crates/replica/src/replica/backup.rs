@@ -32,12 +32,20 @@ impl super::Replica {
         let consensus = self.consensus();
         if !self.is_non_hosting() {
             let term = consensus.log.term_of(consensus.shard(), index);
-            return OwnPosition::Applied { term, digest: consensus.digests.at(index) };
+            let digest = match consensus.digests.at(index) {
+                None if term.is_none() => consensus.digest_from_other_member(index).await,
+                digest => digest,
+            };
+            return OwnPosition::Applied { term, digest };
         }
 
         let leader = self.shared.inner.borrow().target.leader;
         let Some(leader) = leader else { return OwnPosition::Lagging };
         match consensus.call(leader, Request::DigestAt(index), POSITION_TIMEOUT).await {
+            // The leader may have started from a later snapshot.
+            Ok(Response::Digest(None)) => {
+                OwnPosition::Applied { term: None, digest: consensus.digest_from_other_member(index).await }
+            }
             Ok(Response::Digest(digest)) => OwnPosition::Applied { term: None, digest },
             _ => OwnPosition::Lagging,
         }

@@ -312,7 +312,7 @@ impl Replica {
     }
 
     /// Returns durable, applied entries after the one with this index and term, in the format of the log archive. The result is empty if
-    /// there are none yet, and `None` if this node's log does not continue from that entry.
+    /// there are none yet, and `None` if no replica's log continues from that entry.
     pub async fn log_after(&self, index: u64, term: u64) -> io::Result<Option<Vec<u8>>> {
         let (applied, applied_term, executor) = {
             let mut inner = self.shared.inner.borrow_mut();
@@ -337,12 +337,17 @@ impl Replica {
         let (log, shard) = (self.shared.consensus.log.clone(), self.shared.consensus.shard());
         // Index 0 precedes the first entry.
         let known = if index == 0 { Some(0) } else { log.term_of(shard, index) };
-        if known != Some(term) {
-            return Ok(None);
+        match known {
+            // This replica has started from a later snapshot, or has purged its log.
+            None => return self.shared.consensus.log_from_other_member(index, term).await,
+            Some(known) if known != term => return Ok(None),
+            Some(_) => {}
         }
         let entries = match read_records(&log, shard, index + 1..applied + 1, READ_BYTES).await {
             // Purged a moment ago.
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(None),
+            Err(e) if e.kind() == io::ErrorKind::NotFound => {
+                return self.shared.consensus.log_from_other_member(index, term).await;
+            }
             entries => entries?,
         };
         on_executor(&*executor, move || {

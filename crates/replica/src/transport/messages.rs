@@ -139,6 +139,10 @@ pub(crate) enum Request {
     Search(SearchRequest),
     /// Like `DiskSpace`, with the segment size. Only for binaries that support cluster version 9.
     DiskSpaceAndSegment,
+    /// What the node has at a committed index, for backups. From cluster version 9 on.
+    Position(u64),
+    /// The last entry of each shard that is in the backup location. From cluster version 9 on.
+    Shipped(Vec<Option<u64>>),
 }
 
 impl Request {
@@ -415,6 +419,18 @@ pub(crate) enum Response {
     EntryState(Answer),
     Search(SearchResponse),
     DiskSpaceAndSegment(Option<DiskSpace>, u64),
+    Position(PositionReport),
+}
+
+/// What a replica has at a committed index.
+#[derive(Debug, Clone, Copy, Default, Serialize, Deserialize)]
+pub(crate) struct PositionReport {
+    /// It has purged no later entry.
+    pub(crate) continues: bool,
+    /// It has the entry itself.
+    pub(crate) has_entry: bool,
+    /// The running digest.
+    pub(crate) digest: Option<u64>,
 }
 
 /// The leader's response to a read index request.

@@ -41,6 +41,8 @@ pub(crate) enum RepairRequest {
     MayDiscard,
     /// The summary of the committed entries. Only for binaries that support cluster version 9.
     History { shard: u32 },
+    /// Committed entries after this one, in the format of the log archive, for a backup. From cluster version 9 on.
+    LogAfter { shard: u32, index: u64, term: u64 },
 }
 
 /// The contents of a response.

@@ -184,7 +184,10 @@ async fn serve_one(mut stream: Stream, Dialer { env, identity, keyring }: &Diale
             let is_good = env.disk.len(&mark)?.is_none();
             newest.filter(|(last, _)| is_good && last.0 >= index).map(|(_, file)| GoodCopy::File(file))
         }
-        RepairRequest::Snapshot { .. } | RepairRequest::MayDiscard | RepairRequest::History { .. } => None,
+        RepairRequest::Snapshot { .. }
+        | RepairRequest::MayDiscard
+        | RepairRequest::History { .. }
+        | RepairRequest::LogAfter { .. } => None,
     };
     respond(env, &mut stream, copy).await
 }

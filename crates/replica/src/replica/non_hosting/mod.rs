@@ -172,6 +172,10 @@ impl Replica {
                 non_hosting.own.apply_blank(entry.index, entry.term);
             }
         }
+        // Backups identify a position by its digest where no batch precedes it, as after a recovery.
+        if !non_hosting.own.is_metadata_only() {
+            self.consensus().digests.record(non_hosting.own.index(), non_hosting.own.digest());
+        }
         non_hosting.catch_up_target.1 =
             !non_hosting.own.is_metadata_only() && entry.index >= non_hosting.catch_up_target.0;
         drop(inner);

@@ -1,10 +1,11 @@
 //! The shipper after restarts, and after a revert of all volumes that nobody tells it of.
 
 use quorate_inject::{Bug, inject};
+use quorate_replica::recovery::point_in_time;
 use quorate_sim::checkers::Promise;
 
 use super::super::super::DATA;
-use super::super::{Operator, SECOND};
+use super::super::{EAST, Operator, SECOND};
 
 fn cluster(nodes: usize, logs: &'static str) -> Operator {
     let mut operator = (0..).map(Operator::new).find(|it| it.arbiter.is_none()).expect("some seed fits");
@@ -80,4 +81,58 @@ fn restarts_and_failovers_need_no_base_backup() {
     operator.backups.check_all(&mut operator.history);
     assert_eq!(operator.history.violations, []);
     assert_eq!(bases(&operator), before);
+}
+
+/// Whether `DRAIN` succeeds for a node. It waits up to 20 seconds for the replicas to move.
+fn drain(operator: &mut Operator, n: usize) -> bool {
+    let id = operator.view(n).and_then(|view| operator.id_in(&view, n)).expect("it is a member");
+    operator.run_for(SECOND);
+    let reply = operator.call(operator.hosts.len() - 1, &format!("QUORATE NODE DRAIN {id}"));
+    reply.is_some_and(|reply| reply.as_error().is_none())
+}
+
+/// Replaces all three nodes of a spread cluster while the location fails. Returns the intervals that cannot be restored afterwards.
+fn gaps_after_replacing_all_nodes() -> Vec<String> {
+    let mut operator = (0..).map(Operator::new).find(|it| it.arbiter.is_none()).expect("some seed fits");
+    operator.config.extend([("shards", "2"), ("shard-placement", "spread")]);
+    operator.create_cluster(3, 0);
+    write_and_ship(&mut operator, 8);
+
+    operator.backups.location.set_failing(true);
+    operator.run_for(2 * SECOND);
+    for n in 0..3 {
+        // Fresh snapshots leave the new replicas without the earlier log.
+        (0..3 + n).for_each(|n| drop(operator.call(n, "SAVE")));
+        operator.join(EAST, 1, 2);
+        let is_drained = drain(&mut operator, n);
+        // The last replica with the unshipped log should wait.
+        assert!(is_drained || n == 2, "{}", operator.describe());
+    }
+
+    operator.run_for(3 * SECOND);
+    operator.backups.location.set_failing(false);
+    assert!(drain(&mut operator, 2), "{}", operator.describe());
+    write_and_ship(&mut operator, 8);
+
+    operator.backups.check_all(&mut operator.history);
+    assert_eq!(operator.history.violations, []);
+    let [chain] = &operator.backups.chains()[..] else { panic!("there is one history") };
+    let verified =
+        operator.backups.archive(chain).and_then(point_in_time::verify).expect("the files are intact");
+    verified.gaps.into_iter().map(|gap| gap.why).collect()
+}
+
+#[test]
+#[ignore = "extended"]
+fn backups_have_no_gap_when_all_nodes_are_replaced() {
+    assert_eq!(gaps_after_replacing_all_nodes(), [""; 0]);
+}
+
+#[test]
+#[ignore = "extended"]
+fn a_gap_after_a_move_is_caught() {
+    for bug in [Bug::BackupReadsOneReplica, Bug::MoveDropsUnshippedLog] {
+        let _injected = inject(Some(bug));
+        assert_ne!(gaps_after_replacing_all_nodes(), [""; 0], "{bug:?}");
+    }
 }

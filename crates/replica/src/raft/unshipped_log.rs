@@ -1,0 +1,223 @@
+//! Keeps the log that backups have not shipped yet within reach, wherever the replicas of a shard move.
+//!
+//! - The shipping node announces how far the log is shipped, so that every replica retains the rest.
+//! - A replica that has started from a snapshot lacks the entries before it, and fetches them from another member.
+//! - The last voter that has these entries keeps its vote until they are shipped, for a limited time.
+
+use std::io;
+use std::sync::Mutex;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use quorate_env::Instant;
+use quorate_inject::{Bug, is_injected};
+use quorate_log::{Log, ShardId};
+
+use super::consensus::Consensus;
+use super::log_storage::read_records;
+use super::rpc_server::RpcServer;
+use crate::codec::archived_entry::append_entry;
+use crate::durable::durable;
+use crate::snapshot::READ_BYTES;
+use crate::transport::messages::{PositionReport, Request, Response};
+use crate::transport::repair::{GoodCopy, RepairRequest};
+use crate::types::NodeId;
+
+/// The first cluster version whose binaries know these requests.
+const SINCE_LEVEL: u16 = 9;
+/// A member that is silent for this long counts as lacking the entries. That may break the chain, so the limit is generous.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// A move waits at most this long for the shipping node. A location that fails must not stop the placement, which also repairs shards.
+const MOVE_DELAY_MAX: Duration = Duration::from_secs(60);
+
+/// What a node knows of the shipping of one shard.
+#[derive(Default)]
+pub(crate) struct Shipping {
+    /// The last entry that is in the backup location.
+    shipped: Mutex<Option<u64>>,
+    /// On the leader: the index of the membership whose change waits, and since when.
+    delayed_move: Mutex<Option<(u64, Instant)>>,
+}
+
+impl Shipping {
+    fn set_shipped(&self, index: Option<u64>) {
+        *self.shipped.lock().expect("not poisoned") = index;
+    }
+}
+
+/// The term of an entry that is in the log or directly before it. Index 0 precedes the first entry.
+fn term_at(log: &Log, shard: ShardId, index: u64) -> Option<u64> {
+    let is_complete = || log.state(shard).purged.is_none_or(|(purged, _)| purged == 0);
+    if index == 0 { is_complete().then_some(0) } else { log.term_of(shard, index) }
+}
+
+impl Consensus {
+    /// Whether all members take part in the mechanisms of this module.
+    #[must_use]
+    pub fn shares_unshipped_log(&self) -> bool {
+        self.level() >= SINCE_LEVEL
+    }
+
+    /// The last entry of this shard that is in the backup location, as far as this node has heard.
+    #[must_use]
+    pub fn shipped(&self) -> Option<u64> {
+        *self.shipping.shipped.lock().expect("not poisoned")
+    }
+
+    /// Sets what [`Self::shipped`] returns.
+    pub fn set_shipped(&self, index: Option<u64>) {
+        self.shipping.set_shipped(index);
+    }
+
+    /// Tells all other members the last shipped entry of each shard, without waiting. `self` is shard 0.
+    pub fn announce_shipped(&self, shipped: &[Option<u64>]) {
+        debug_assert!(self.identity.is_shard_zero() && self.shares_unshipped_log());
+        for id in self.other_members() {
+            let (this, request) = (self.clone(), Request::Shipped(shipped.to_vec()));
+            self.runtime.spawn(async move { drop(this.call(id, request, REQUEST_TIMEOUT).await) });
+        }
+    }
+
+    fn other_members(&self) -> Vec<NodeId> {
+        self.view().members.into_keys().filter(|id| *id != self.identity.node_id()).collect()
+    }
+
+    /// The reports of these members on an index, as they arrive. This node may be among them.
+    fn ask_about(
+        &self,
+        index: u64,
+        members: Vec<NodeId>,
+        limit: Duration,
+    ) -> FuturesUnordered<impl Future<Output = Option<(NodeId, PositionReport)>>> {
+        let ask = move |id| async move {
+            if id == self.identity.node_id() {
+                let continues = term_at(&self.log, self.shard(), index).is_some();
+                return Some((id, PositionReport { continues, ..PositionReport::default() }));
+            }
+            match self.call(id, Request::Position(index), self.request_timeout(id, limit)).await {
+                Ok(Response::Position(report)) => Some((id, report)),
+                _ => None,
+            }
+        };
+        members.into_iter().filter(|_| self.shares_unshipped_log()).map(ask).collect()
+    }
+
+    /// The running digest at a committed index, from another member.
+    pub(crate) async fn digest_from_other_member(&self, index: u64) -> Option<u64> {
+        let mut reports = self.ask_about(index, self.other_members(), REQUEST_TIMEOUT);
+        while let Some(report) = reports.next().await {
+            // The entry identifies the position too, so a member that has it ends the wait for those that are down.
+            if let Some((_, report)) = report.filter(|(_, it)| it.digest.is_some() || it.has_entry) {
+                return report.digest;
+            }
+        }
+        None
+    }
+
+    /// Committed entries after the one with this index and term, in the format of the log archive. `None` if no other member has them.
+    pub(crate) async fn log_from_other_member(&self, index: u64, term: u64) -> io::Result<Option<Vec<u8>>> {
+        if is_injected(Bug::BackupReadsOneReplica) {
+            return Ok(None);
+        }
+
+        let (mut reports, mut outcome) =
+            (self.ask_about(index, self.other_members(), SEARCH_TIMEOUT), Ok(None));
+        while let Some(report) = reports.next().await {
+            let Some((id, _)) = report.filter(|(_, report)| report.continues) else { continue };
+            match self.download_log(id, index, term).await {
+                Ok(Some(entries)) => return Ok(Some(entries)),
+                Ok(None) => {}
+                // The entries exist, so the shipper must try again instead of skipping them.
+                Err(error) => outcome = Err(error),
+            }
+        }
+        outcome
+    }
+
+    async fn download_log(&self, id: NodeId, index: u64, term: u64) -> io::Result<Option<Vec<u8>>> {
+        let Some(member) = self.view().members.remove(&id) else { return Ok(None) };
+        let request = RepairRequest::LogAfter { shard: self.shard().0, index, term };
+        let dialer = self.peers.dialer.clone();
+        // The connection must not depend on the event loop of the caller.
+        let download = self.runtime.spawn(async move {
+            let Some(download) = dialer.request_repair(&member.bus, request).await? else { return Ok(None) };
+            download.into_bytes().await.map(|entries| Some(Vec::from(entries)))
+        });
+        download.await.map_err(io::Error::other)?
+    }
+
+    /// Whether the leader should wait before it changes the voters to these, because only a voter that would leave has the unshipped log.
+    pub async fn move_waits_for_backups(&self, voters: &[NodeId]) -> bool {
+        let Some(shipped) = self.shipped().filter(|_| !is_injected(Bug::MoveDropsUnshippedLog)) else {
+            return false;
+        };
+        let has_log = async |members: Vec<NodeId>| {
+            let reports = self.ask_about(shipped, members, REQUEST_TIMEOUT);
+            reports.any(|report| async move { report.is_some_and(|(_, report)| report.continues) }).await
+        };
+        let leaving = Vec::from_iter(self.view().voters.into_iter().filter(|id| !voters.contains(id)));
+        if leaving.is_empty() || has_log(voters.to_vec()).await || !has_log(leaving).await {
+            return false;
+        }
+
+        let membership = self.membership_index();
+        let mut delayed = self.shipping.delayed_move.lock().expect("not poisoned");
+        delayed.take_if(|(of, _)| *of != membership);
+        let (_, since) = delayed.get_or_insert_with(|| {
+            tracing::info!(shipped, "a replica moves when backups have the log that only it retains");
+            (membership, Instant::now())
+        });
+        since.elapsed() < MOVE_DELAY_MAX
+    }
+}
+
+impl RpcServer {
+    /// Takes the announcement of the shipping node. `self` is the server of shard 0.
+    pub(super) fn note_shipped(&self, shipped: &[Option<u64>]) {
+        self.shipping.set_shipped(shipped.first().copied().flatten());
+        for (shard, index) in (0..).zip(shipped).skip(1) {
+            self.shards.get(ShardId(shard)).inspect(|server| server.shipping.set_shipped(*index));
+        }
+    }
+
+    /// The last entry that this replica may give to a backup, which must never get one that is not committed.
+    fn last_shippable(&self) -> u64 {
+        if self.trust.is_trusted() { self.log.committed(self.shard) } else { 0 }
+    }
+
+    pub(super) fn report_position(&self, index: u64) -> PositionReport {
+        if self.last_shippable() < index {
+            return PositionReport::default();
+        }
+        PositionReport {
+            continues: term_at(&self.log, self.shard, index).is_some(),
+            has_entry: self.log.term_and_checksum(self.shard, index).is_some(),
+            digest: self.digests.at(index),
+        }
+    }
+
+    /// Serves [`Consensus::log_from_other_member`].
+    pub(super) async fn log_after(&self, index: u64, term: u64) -> io::Result<Option<GoodCopy>> {
+        let last = self.last_shippable();
+        // A restore would execute a discarded request.
+        if last <= index
+            || term_at(&self.log, self.shard, index) != Some(term)
+            || index < self.history.discards.barrier()
+        {
+            return Ok(None);
+        }
+
+        // Never archive an entry that a power failure could lose.
+        durable(|done| self.log.sync(done)).await?;
+        let entries = match read_records(&self.log, self.shard, index + 1..last + 1, READ_BYTES).await {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            entries => entries?,
+        };
+
+        let mut out = Vec::new();
+        entries.iter().for_each(|entry| append_entry(&mut out, entry));
+        Ok((!out.is_empty()).then(|| GoodCopy::Bytes(out.into())))
+    }
+}
