@@ -192,24 +192,22 @@ def test_a_new_node_is_no_copy_of_a_lost_group_and_backups_continue(six, tmp_pat
 
 
 @pytest.mark.extended
-def test_a_cluster_that_had_groups_gets_a_standby_as_the_refusal_says(make_cluster, tmp_path):
-    old, new = make_cluster(["shards=2"]), make_cluster()
-    old.environment["QUORATE_SHARD_LOGS"] = new.environment["QUORATE_SHARD_LOGS"] = None
-    node = old.add("--region", "east")
+def test_a_cluster_that_had_groups_gets_a_standby_as_the_refusal_says(make_cluster):
+    cluster = make_cluster(["shards=2"])
+    cluster.environment["QUORATE_SHARD_LOGS"] = None
+    node = cluster.add("--region", "east")
     node.wait_answers()
     node.call("MSET", *(word for key in KEYS for word in (key, key)))
     node.call("CONFIG", "SET", "shard-placement", "spread", "shard-groups", 2)
     eventually(lambda: sorted(groups(node)) == [1, 2], "there are two groups")
-    refused = old.add("--region", "west")
+    refused = cluster.add("--region", "west")
     refused.dies_with = refused.process.wait(60)
-    assert "quorate restore" in refused.log()
+    assert "QUORATE REBALANCE CLOSE-LOGS" in refused.log()
     node.call("CONFIG", "SET", "shard-logs", "shared", "shard-placement", "everywhere")
-    quorate("backup", "--addr", f"127.0.0.1:{node.port}", "--to", tmp_path / "backups")
-    quorate("restore", tmp_path / "backups", "--data-dir", new.folder / "node1")
-    new.add("--region", "east", join=False).wait_answers()
-    shutil.copy(new.folder / "node1" / "cluster-secret", new.folder)
-    new.add("--region", "west").wait_answers()
-    assert new.nodes[1].call("EXISTS", *KEYS) == len(KEYS)
+    eventually(lambda: node.call("QUORATE", "REBALANCE", "CLOSE-LOGS"), "the logs are closed")
+    standby = cluster.add("--region", "west")
+    standby.wait_answers()
+    assert standby.call("EXISTS", *KEYS) == len(KEYS)
 
 
 def pipe(node, commands):

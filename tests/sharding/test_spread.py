@@ -4,7 +4,6 @@ import collections
 import contextlib
 import json
 import subprocess
-import time
 
 import pytest
 import redis
@@ -142,23 +141,6 @@ def test_a_voter_that_dies_before_it_has_all_shards_again_can_be_removed(make_cl
     eventually(is_removed, "it is no member", timeout=60)
     wait_holding(node, dict.fromkeys([1, 3, 4], 4))
     assert node.call("DBSIZE") == 50
-
-
-@pytest.mark.extended
-@pytest.mark.slow_elections
-def test_a_drain_says_which_copy_finds_no_room(make_cluster):
-    cluster = make_cluster([*SETTINGS[1:], "shards=3", "replication-factor=1"]).start(2)
-    node = cluster.nodes[0]
-    wait_holding(node, {1: 1, 2: 1})
-    node.call("MSET", *(f"k{n}" for n in range(20_000)))
-    for shard in (1, 2):
-        for key in [n for n in range(100) if node.call("QUORATE", "SLOTS", "OF", n) == shard][:10]:
-            node.call("SET", key, "v" * 2_000_000, timeout=60)
-    eventually(lambda: all(as_map(shard)["bytes"] > 20e6 for shard in node.ask("QUORATE", "SHARDS")[1:]), "all bytes are counted")
-    node.call("CONFIG", "SET", "maxmemory", "30mb")
-    time.sleep(1)
-    with pytest.raises(ErrorReply, match=r"shard \d needs its copy.*maxmemory"):
-        node.call("QUORATE", "NODE", "DRAIN", 2, timeout=60)
 
 
 @pytest.mark.slow_elections

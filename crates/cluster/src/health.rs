@@ -75,6 +75,11 @@ const SERVING: u8 = 1;
 const STOPPING: u8 = 2;
 
 impl Health {
+    /// Whether the node has left its startup phase.
+    pub(crate) fn has_started(&self) -> bool {
+        matches!(self.phase.load(Ordering::Relaxed), SERVING | STOPPING)
+    }
+
     /// Whether the node has started and is not stopping.
     pub(crate) fn is_serving(&self) -> bool {
         self.phase.load(Ordering::Relaxed) == SERVING
@@ -388,7 +393,7 @@ impl Cluster {
     /// voters could then be too few to elect a leader.
     #[must_use]
     pub fn pending_recovery(&self) -> Option<String> {
-        let shard = self.groups().iter().find(|shard| shard.is_recovering_voter())?.shard().0;
+        let shard = self.groups().iter().find(|shard| shard.is_recovering_voter())?.shard().number();
         Some(format!("the node is a recovering voter, and does not vote in shard {shard} yet"))
     }
 

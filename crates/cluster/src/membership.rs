@@ -22,7 +22,7 @@ use quorate_replica::{
 };
 
 use crate::config::{Appendfsync, NODE_ID_MAX};
-use crate::failure_detector::{FailureDetector, MEMBER_TIMEOUT, MemberLiveness};
+use crate::failure_detector::{FailureDetector, Liveness, MEMBER_TIMEOUT, MemberLiveness};
 use crate::health::Health;
 use crate::hot_keys::KeySamples;
 use crate::placement::voters::{Candidate, PlacementPrefs, VoterSwap};
@@ -71,8 +71,8 @@ pub(crate) struct Inner {
     pub(crate) monitor: crate::monitoring::Monitor,
     pub(crate) sizes: Mutex<crate::placement::replicas::ShardSizes>,
     prefs: Mutex<Arc<PlacementPrefs>>,
-    /// The member whose removal this node started most recently, and when.
-    pub(crate) leaving: Mutex<Option<(NodeId, quorate_env::Instant)>>,
+    /// The member that this node is removing.
+    pub(crate) leaving: Mutex<Option<NodeId>>,
 }
 
 impl Cluster {
@@ -479,8 +479,20 @@ impl Inner {
                      see QUORATE RECOVER"
                 ));
             }
+
+            let remaining = Vec::from_iter(voters.iter().copied().filter(|voter| *voter != id));
+            let reachable = remaining.iter().filter(is_reachable).count();
+            if !remaining.is_empty() && reachable * 2 <= remaining.len() {
+                return Err(format!(
+                    "only {reachable} of the {} voters that this would leave in shard {shard} are reachable: a majority is needed. \
+                     Remove the unreachable nodes first",
+                    remaining.len()
+                ));
+            }
         }
-        Ok(())
+
+        // The replicas of a node that is down are missing either way.
+        if is_reachable(&&id) { self.check_room_without(id) } else { Ok(()) }
     }
 
     async fn remove(&self, view: &RaftView, id: NodeId) -> Outcome {
@@ -508,9 +520,14 @@ impl Inner {
         {
             return outcome;
         }
-        if let Err(why) = self.record_removal(view, id).await.and(self.until_unplaced(id).await) {
-            return Outcome::Failed(format!("node {id} could not be removed: {why}"));
-        }
+        let unplaced = async {
+            self.record_removal(view, id).await?;
+            self.until_unplaced(id).await
+        };
+        let _leaving = match unplaced.await {
+            Ok(leaving) => leaving,
+            Err(why) => return Outcome::Failed(format!("node {id} could not be removed: {why}")),
+        };
         if self.consensus().view().voters.contains(&id) {
             let without = |voters: &[NodeId]| voters.iter().copied().filter(|v| *v != id).collect();
             match self.change_voters_locked(&one, without, "").await {
@@ -589,6 +606,16 @@ impl Inner {
     /// The next voter replacement, based on this node's view of the members.
     fn next_swap(&self, view: &RaftView) -> Option<VoterSwap> {
         self.prefs().swap(&self.candidates(view), view.leader?)
+    }
+
+    /// The status of the members, from this node's own probes.
+    pub(crate) fn liveness(&self) -> Liveness {
+        let consensus = self.consensus();
+        self.failure_detector.liveness(
+            &consensus.view(),
+            consensus.identity().node_id(),
+            consensus.disk_space(),
+        )
     }
 
     pub(crate) fn candidates(&self, view: &RaftView) -> Vec<Candidate> {

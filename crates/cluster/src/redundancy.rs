@@ -25,7 +25,7 @@ impl Cluster {
                 "no answer from voter {absent}, which may have the only current copy of shard {}: witness {witness} leads, and nothing \
                  is answered until a node with data has caught up. If this lasts, start node {absent} with its data directory. If that \
                  is lost, see QUORATE RECOVER",
-                group.shard().0
+                group.shard().number()
             ))
         })
     }

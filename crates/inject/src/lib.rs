@@ -732,6 +732,10 @@ ProxyRepeatsWrites,
     IsolatedNodeKeepsClients,
     /// A log whose copies are all lost starts again without its slots (R200).
     LostLogForgetsSlots,
+    /// The logs are closed while one of them still owns keys (R230).
+    CloseIgnoresSlots,
+    /// A log that is opened after a close has the ID of the closed log with its number (R231).
+    ReopenedLogKeepsItsId,
     /// Deleted values wait to be freed until the end of the entry, however large they are (R201).
     LazyFreeUnbounded,
     /// The nodes that a write copies from a shared collection are not counted (R202).

@@ -122,6 +122,7 @@ pub use state::access_set::{AllKeys, WRITES_TOO_LARGE};
 pub use state::blocked_clients::{BlockedId, BlockedOn, UnblockReason};
 pub use state::budget::Charge;
 pub use state::changed_keys::{ChangeReader, ChangedKey, PendingChanges};
+pub use state::closed_logs::{START_PREFIX, log_generation};
 pub use state::digest::COMPARE_CONTENTS;
 pub use state::events::{Interest, KeyspaceEvent, NotifyFlags};
 pub use state::index_coverage::Coverage;

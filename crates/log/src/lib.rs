@@ -22,10 +22,12 @@
 //! - `scan`, `recover`: crash recovery and corruption detection.
 //! - `repair`, `scrub`: in-place repair of a corrupt log, and verification of an open one.
 //! - `salvage`: the entries before and behind damage.
+//! - `generation`: closing all shards but shard 0.
 //! - `log`: the interface, disk submissions and completions.
 
 mod commit_marks;
 mod entry;
+mod generation;
 pub(crate) mod group_commit;
 mod log;
 mod options;
@@ -48,6 +50,7 @@ mod watermark;
 
 pub use commit_marks::stored_commits;
 pub use entry::{Entry, IndexTerm, PAYLOAD_BYTES_MAX, SHARDS_MAX, ShardId, ShardState};
+pub use generation::stored_generation;
 pub use log::{Log, PendingRead};
 pub use options::{Durability, Options};
 pub use repair::{DamagedEntry, Patch, Remedy, correct_one_byte, find_payload};

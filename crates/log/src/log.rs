@@ -331,9 +331,31 @@ impl Log {
         self.shared.state().votes.get(shard)
     }
 
-    /// The shards that have or have had entries in this log.
+    /// The shards of the current generation that have or have had entries in this log.
     pub fn shards(&self) -> Vec<ShardId> {
-        self.shared.state().shards.keys().copied().collect()
+        let state = self.shared.state();
+        let generation = state.generation();
+        state.shards.keys().copied().filter(|shard| shard.is_in(generation)).collect()
+    }
+
+    /// The current [generation](ShardId) of shards.
+    pub fn generation(&self) -> u32 {
+        self.shared.state().generation()
+    }
+
+    /// The ID of a shard in the current generation.
+    pub fn shard_id(&self, number: u32) -> ShardId {
+        ShardId::new(self.generation(), number)
+    }
+
+    /// Durably closes the shards of all earlier generations. They keep their entries until [`Log::drop_closed_shards`].
+    pub fn begin_generation(&self, generation: u32, done: Completion) {
+        self.request(|state| state.begin_generation(generation, done));
+    }
+
+    /// Drops the entries of the closed shards, which must not append any more.
+    pub fn drop_closed_shards(&self, done: Completion) {
+        self.request(|state| state.drop_closed_shards(done));
     }
 
     /// The range of a shard's log, including entries that are not yet durable.

@@ -81,6 +81,11 @@ impl Votes {
         })
     }
 
+    /// The IDs that have a vote.
+    pub(crate) fn ids(&self) -> impl Iterator<Item = ShardId> {
+        self.saved.keys().copied()
+    }
+
     /// The number of shards with a vote.
     pub(crate) fn shards(&self) -> u32 {
         u32::try_from(self.saved.len()).expect("shards are limited")

@@ -53,7 +53,7 @@ impl Measure {
     }
 
     /// Measures the distribution of this quantity. Load is counted over [`HOT_KEY_WINDOW_SECONDS`].
-    async fn sample(self, node: &Gateway) -> Weights {
+    pub(crate) async fn sample(self, node: &Gateway) -> Weights {
         let (slot_map, mut weights) =
             (node.shards.visible_slot_map(), Weights::uniform((self == Self::Slots).into()));
         match self {

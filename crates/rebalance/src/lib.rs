@@ -17,9 +17,13 @@
 //! | `slot_migration` | creates missing shards and migrates slots, throttled by `move-rate` |
 //! | `balancer` | measures bytes and load, and plans migrations after `balance-after` |
 //! | `replica_placement` | decides which nodes host each shard (`shard-placement spread`) |
+//! | [`room`] | checks that the nodes have room for a change of layout |
+//! | `close_logs` | closes the logs that a merge has emptied |
 
 pub(crate) mod balancer;
+mod close_logs;
 pub(crate) mod replica_placement;
+pub mod room;
 mod shard_table;
 pub(crate) mod slot_map;
 pub(crate) mod slot_migration;
@@ -30,6 +34,7 @@ use quorate_txn::Gateway;
 use tokio::task::spawn_local;
 
 pub use balancer::Measure;
+pub use close_logs::close_logs;
 pub use slot_map::{Layout, resync_shards};
 
 /// Starts the background tasks of rebalancing. `has_origins`: the cluster caches HTTP origins.

@@ -3,9 +3,11 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_cluster::{PLACEMENT_SETTING, ShardSizes};
+use quorate_cluster::PLACEMENT_SETTING;
 use quorate_env::clock;
 use quorate_txn::Gateway;
+
+use crate::room;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const NOT_WITH_ORIGINS: &str = "shard-placement spread is ignored until QUORATE UPGRADE, because origins are configured: every node hosts all shards";
@@ -21,10 +23,20 @@ pub(crate) async fn run_placement(node: Rc<Gateway>, has_origins: bool) {
             (is_wanted && has_origins).then(|| NOT_WITH_ORIGINS.to_owned()),
         );
         if is_wanted {
-            let shards = node.shards.all().iter().map(|shard| shard.shard_size().bytes).collect();
-            node.cluster.set_sizes(ShardSizes { shards, node_capacity: node.config.maxmemory() });
+            node.cluster.set_sizes(room::current_sizes(&node));
         }
+
+        let shortage = if !is_wanted && node.cluster.has_placed_logs() {
+            room::check_everywhere(&node).err()
+        } else {
+            None
+        };
+        let warning =
+            shortage.as_ref().map(|why| format!("shard-placement everywhere waits for room: {why}"));
+        node.cluster.set_process_warning("everywhere", warning);
+
         while node.leads()
+            && shortage.is_none()
             && let Some((plan, why)) = node.cluster.next_placement(is_wanted && !has_origins)
             && !node
                 .replica

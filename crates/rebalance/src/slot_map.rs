@@ -14,7 +14,7 @@ use quorate_txn::read::read_barrier;
 use quorate_txn::remote_read::RemoteReads;
 use quorate_txn::two_phase_commit::{Attempt, CONFLICT, LockRequest, TxnError, WritesByShard};
 
-use crate::shard_table;
+use crate::{room, shard_table};
 
 /// The slot map together with the rebalancing plan.
 #[derive(Clone)]
@@ -63,13 +63,19 @@ impl Layout {
 
     /// Changes the plan. `decide` returns a description of the change and its reason, which is added to the plan's history.
     ///
-    /// If the shards share a log, the new plan takes effect before this returns.
+    /// If the shards share a log, the new plan takes effect before this returns. A plan for which a node lacks room is refused.
     pub async fn amend(
         node: &Rc<Gateway>,
         decide: impl FnOnce(&mut Self) -> Result<String, CommandError> + Clone + 'static,
     ) -> Result<String, CommandError> {
         const CHANGING: CommandError =
             CommandError::fixed("TRYAGAIN the logs are being split, or the layout has just changed");
+        let (at, weights) = (node.clone(), Rc::new(room::sample_bytes(node).await));
+        let decide = move |layout: &mut Self| {
+            let what = decide(layout)?;
+            room::check_plan(&at, layout, &weights).map(|()| what)
+        };
+
         let began = Instant::now();
         while let Some((ShardTable { slot_map, plan }, old)) = shard_table::stored(node) {
             if !shard_table::keeps_table(node) || began.elapsed() > node.config.write_timeout() {

@@ -17,6 +17,8 @@ use quorate_txn::Gateway;
 use quorate_txn::two_phase_commit::{CONFLICT, TxnError, error_of};
 
 use crate::balancer::Balancer;
+use crate::close_logs::check_may_open_logs;
+use crate::room::{self, Pause};
 use crate::shard_table::{self, wanted_logs};
 use crate::slot_map::{Layout, locks_ranges};
 
@@ -36,6 +38,9 @@ const SLICE_KEYS: usize = 2000;
 const STALLED_PAUSE: Duration = Duration::from_secs(10);
 
 const WAITS_FOR_SPACE: &str = "slots do not move while writes are refused for lack of disk space";
+/// The topic of the warning that says why a migration has paused.
+const PAUSE_WARNING: &str = "paused move";
+const PAUSED: TxnError = TxnError::Failed(CommandError::fixed("ERR the migration has paused"));
 
 /// Background task: executes the plan, and runs the automatic balancer while the plan is empty.
 pub(crate) async fn run_migrations(node: Rc<Gateway>) {
@@ -49,7 +54,11 @@ pub(crate) async fn run_migrations(node: Rc<Gateway>) {
             && node.replica.with_keyspace(|k| k.level().supports_shards);
         let waits = node.leads() && lacks_space(&node) && crate::slots_to_move(&node) > 0;
         node.cluster.set_process_warning("move", waits.then(|| WAITS_FOR_SPACE.to_owned()));
-        match if is_due && !lacks_space(&node) { Some(step(&node).await) } else { None } {
+        let outcome = if is_due && !lacks_space(&node) { Some(step(&node).await) } else { None };
+        if !matches!(outcome, Some(Err(_))) {
+            node.cluster.set_process_warning(PAUSE_WARNING, None);
+        }
+        match outcome {
             Some(Ok(true)) => balancer = Balancer::default(),
             Some(Ok(false)) if node.leads() => {
                 balancer.check(&node).await;
@@ -72,6 +81,19 @@ fn lacks_space(node: &Gateway) -> bool {
     // An empty cluster is exempt: a new cluster serves only once it has its shards.
     let has_keys = || node.shards.all().iter().any(|shard| shard.shard_size().keys > 0);
     node.cluster.is_out_of_space() && has_keys() && !is_injected(Bug::MoveIgnoresDiskSpace)
+}
+
+/// Fails, with a warning, while the nodes of the target log cannot take `bytes` more.
+fn check_target(node: &Gateway, way: (usize, usize), bytes: usize) -> Result<(), TxnError> {
+    let checked = room::check_chunk(node, way, bytes);
+    let warning = match &checked {
+        Err(Pause::NoRoom(why)) => {
+            Some(format!("slots do not move to log {} for lack of room: {why}", way.1))
+        }
+        Ok(()) | Err(Pause::Placement) => None,
+    };
+    node.cluster.set_process_warning(PAUSE_WARNING, warning);
+    checked.or(Err(PAUSED))
 }
 
 /// Whether this node is responsible for migrating keys out of `shard`.
@@ -114,6 +136,7 @@ async fn step(node: &Rc<Gateway>) -> Result<bool, TxnError> {
         Layout::amend_logs(node, decide).await.map_err(TxnError::Failed)?;
     } else if let Some((key, from)) = slot_map.pins().find(may_go) {
         let (to, key) = (slot_map.unpinned_shard(key), key.to_vec());
+        check_target(node, (from, to), node.shards.opened()[from].with_keyspace(|k| k.bytes_of(&key)))?;
         let slots = slot(&key)..slot(&key) + 1;
         migrate_chunk(node, &layout, (from, to), slots, move |from, to, slot_map| {
             Ok(from.pinned_key_chunk(to, slot_map, &key))
@@ -155,6 +178,10 @@ async fn follow_table(node: &Rc<Gateway>, slot_map: &SlotMap) -> Result<bool, Co
 async fn bootstrap_shard(node: &Rc<Gateway>, slot_map: &SlotMap, wanted: usize) -> Result<(), TxnError> {
     let last = format!("{INITIAL_VOTERS_PREFIX}{}", wanted - 1);
     if !node.replica.with_keyspace(|k| k.metadata().contains_key(&last)) {
+        let checked = check_may_open_logs(node);
+        node.cluster.set_process_warning(PAUSE_WARNING, checked.clone().err());
+        checked.or(Err(PAUSED))?;
+
         // Without a majority, the request would wait, and could follow a forced recovery with the lost nodes as founders.
         if !node.cluster.consensus().is_current().await {
             return Err(TxnError::Failed(CommandError::fixed("ERR no majority answers")));
@@ -168,7 +195,7 @@ async fn bootstrap_shard(node: &Rc<Gateway>, slot_map: &SlotMap, wanted: usize) 
     }
     let number = slot_map.count();
     node.shards
-        .opened()
+        .running()
         .get(number)
         .filter(|new| new.with_keyspace(|k| k.level().supports_shards))
         .ok_or(CONFLICT)?;
@@ -192,6 +219,8 @@ async fn advance_migration(node: &Rc<Gateway>, layout: &Layout, of: SlotMigratio
         })
         .await;
     };
+    check_target(node, (leg.from, leg.to), chunk_bytes(node, leg.from))?;
+
     let from = &node.shards.opened()[leg.from];
     from.with_keyspace(|k| k.start_inventory(Some((layout.slot_map.clone(), leg.clone()))));
     while from.with_keyspace(|k| k.inventory_slice(SLICE_KEYS)) {
@@ -209,6 +238,10 @@ async fn migrate_leg(
     of: &SlotMigration,
     way: (usize, usize),
 ) -> Result<(), TxnError> {
+    let bytes_in_both =
+        || [way.0, way.1].map(|log| node.shards.opened()[log].shard_size().bytes).iter().sum::<u64>();
+    let at_start = bytes_in_both();
+
     while let Some(leg @ MigrationLeg { from, to, .. }) =
         layout.slot_map.next_leg(layout.slot_map.in_progress().unwrap_or(of))
         && (from, to) == way
@@ -216,9 +249,11 @@ async fn migrate_leg(
         && !lacks_space(node)
         && wanted_logs(node) == layout.plan.shards
     {
-        let most = if locks_ranges(node, from) { CHUNK_BYTES } else { WHOLE_LOCK_CHUNK_BYTES };
-        let (bytes, value_max) =
-            (most.min(node.config.move_rate() / CHUNKS_PER_SECOND), node.config.move_value_max());
+        let (bytes, value_max) = (chunk_bytes(node, from), node.config.move_value_max());
+        // The size of a target on other nodes is a moment old. It lacks what has left the source since.
+        let unreported = at_start.saturating_sub(bytes_in_both());
+        check_target(node, way, bytes + unreported as usize)?;
+
         let leg =
             node.shards.opened()[from].with_keyspace(|k| k.next_slots(&leg, bytes)).or(Err(CONFLICT))?;
         // The margin lets the chunk end with the last slot, unless that slot is large.
@@ -228,6 +263,12 @@ async fn migrate_leg(
         .await?;
     }
     Ok(())
+}
+
+/// The size of the next chunk from a shard.
+fn chunk_bytes(node: &Gateway, from: usize) -> usize {
+    let most = if locks_ranges(node, from) { CHUNK_BYTES } else { WHOLE_LOCK_CHUNK_BYTES };
+    most.min(node.config.move_rate() / CHUNKS_PER_SECOND)
 }
 
 /// Migrates one chunk within `slots`. Then pauses if `move-rate` requires it, or if whole shards were locked.

@@ -90,13 +90,14 @@ pub use disk_space::{DiskPressure, DiskSpace, DiskVerdict, EntryRoom, SnapshotNe
 pub use histogram::Histogram;
 pub use identity::Identity;
 pub use identity::contradiction::Contradicted;
-pub use identity::timeline::{Ancestry, Lineage, Timeline, Transition};
+pub use identity::timeline::{Ancestry, Lineage, Timeline, Transition, generation_mask};
 pub use integrity::{Comparisons, Integrity};
 pub use progress::{ApplyPosition, ApplyProgress, RECORD_FILE, RecordFile};
 pub use quorate_bus::secret::Secret;
 pub use quorate_keyspace::ReplyFormat;
 /// The stack size that the thread of a [`Replica`] needs.
 pub use quorate_keyspace::STACK_BYTES;
+pub use quorate_log::ShardId;
 pub use raft::consensus::{ClusterHandler, Consensus, NOT_LEADING, Outcome, RaftArgs, RaftView, ReplicaFeed};
 pub use raft::divergence::Diverged;
 pub use raft::forced_membership::SurvivingCopy;

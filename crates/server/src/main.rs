@@ -131,6 +131,9 @@ fn remedy_by_restart(error: &anyhow::Error) -> Option<&'static str> {
     if is_caused_by::<quorate_replica::Diverged>(error) {
         return Some("copies the shard from another node");
     }
+    if is_caused_by::<quorate_cluster::HasClosedLogs>(error) {
+        return Some("continues without them");
+    }
     let contradicted = error.chain().find_map(|cause| Contradicted::of(cause.downcast_ref()?));
     if contradicted.is_some_and(|it| it.needs_restart) {
         return Some("lists the writes that only it has");

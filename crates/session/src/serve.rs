@@ -160,7 +160,7 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         limits: {
             let (config, shards) = (config.clone(), Rc::downgrade(&shards));
             Rc::new(move || {
-                let logs = shards.upgrade().map_or(1, |shards| shards.opened().len().max(1));
+                let logs = shards.upgrade().map_or(1, |shards| shards.running().len().max(1));
                 LiveLimits {
                     history_keep: config.history_keep(),
                     history_bytes_max: config.history_memory_max() / logs,
@@ -282,7 +282,8 @@ async fn serve_until(args: ServeArgs, mut stop: LocalBoxFuture<'_, ()>) -> io::R
         }
         join_all(shards.all().iter().map(|shard| shard.release_all(UNBLOCK_TIMEOUT))).await;
         // Stop Raft before the replicas, which must still consume what it hands over.
-        for shard in cluster.groups().into_iter().rev() {
+        let closed = shards.opened()[shards.running().len()..].iter().map(|log| log.consensus().clone());
+        for shard in closed.chain(cluster.groups().into_iter().rev()) {
             shard.stop().await;
         }
     }
@@ -314,7 +315,7 @@ fn options_of(shard: usize, mut options: Options, shards: &Rc<Shards>) -> Option
     options.on_metadata = Rc::new(move |directory| {
         follow(directory);
         if let Some(shards) = weak.upgrade() {
-            shards.on_settings_changed(directory);
+            shards.on_settings_changed(shard, directory);
             if shard == 0 {
                 shards.follow_table(directory);
             }
@@ -523,6 +524,19 @@ async fn run_cleanup(node: Rc<Node>) {
     tokio::join!(node.channels.run_cleanup(), node.channels.quota.run_cleanup());
 }
 
+/// Ends the commands that have blocked on keys of several logs, once there is only one. They would need locks to be served.
+fn unblock_after_close(node: &Node) {
+    if node.shards.is_multi_shard() || node.shards.opened().len() == 1 {
+        return;
+    }
+    for connection in node.clients() {
+        let blocking = &connection.blocking;
+        if blocking.is_waiting.get() && blocking.may_block.get() && !connection.in_flight.is_empty() {
+            connection.unblock(&node.replica, UnblockReason::Error);
+        }
+    }
+}
+
 /// Background task, like `serverCron` in Redis: once per second it samples rates, checks the log size, and times out clients.
 async fn run_cron(node: Rc<Node>) {
     let mut last = node.totals();
@@ -551,6 +565,7 @@ async fn run_cron(node: Rc<Node>) {
         node.sampler.adapt(c.ops_per_second.get());
         node.stats.hot_keys.stop_if_due();
         last = now;
+        unblock_after_close(&node);
         maintenance::send_due_notices(&node);
         if !node.is_cron_paused.get() {
             node.clients_cron();

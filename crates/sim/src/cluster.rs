@@ -12,7 +12,7 @@ use quorate_cluster::config::Config;
 use quorate_cluster::{BootstrapMode, Cluster, Liveness, StartArgs};
 use quorate_env::Env;
 use quorate_keyspace::{FORK_TERMS, Keyspace, TxnId, level};
-use quorate_replica::{Member, RaftView, Replica, Role, Secret, Stats, Timing};
+use quorate_replica::{Member, RaftView, Replica, Role, Secret, ShardId, Stats, Timing};
 use quorate_resp::Value;
 use quorate_session::{Node, Process, ServeArgs, serve};
 use tokio::sync::{Notify, oneshot};
@@ -95,7 +95,7 @@ pub struct SimCluster {
     digests: Digests,
     leaders: Leaders,
     /// The same checkers for the shards after shard 0.
-    shard_checkers: Vec<(Digests, Leaders)>,
+    shard_checkers: BTreeMap<ShardId, (Digests, Leaders)>,
     violations: Vec<Violation>,
     next_check: Duration,
     next_content_check: Duration,
@@ -648,8 +648,9 @@ impl SimCluster {
 
     /// Like `forget_entries_after`, with one index per shard.
     pub fn forget_entries_after_all(&mut self, kept: &[u64]) {
-        let digests = self.shard_checkers.iter_mut().map(|(digests, _)| digests);
-        for (shard, digests) in std::iter::once(&mut self.digests).chain(digests).enumerate() {
+        let digests =
+            self.shard_checkers.iter_mut().map(|(shard, (digests, _))| (shard.number() as usize, digests));
+        for (shard, digests) in std::iter::once((0, &mut self.digests)).chain(digests) {
             digests.forget_after(kept.get(shard).copied().unwrap_or(0));
         }
     }
@@ -729,13 +730,13 @@ impl SimCluster {
                     let leads = view.is_leader.then_some(view.term);
                     replica.with_keyspace(|k| (k.index(), (!k.is_metadata_only()).then(|| k.digest()), leads))
                 };
-                node.replicas().iter().skip(1).map(look).collect::<Vec<_>>()
+                let with_id = |replica: &Replica| (replica.consensus().shard(), look(replica));
+                node.replicas().iter().skip(1).map(with_id).collect::<Vec<_>>()
             };
             let seen = self.with_node(n, look).unwrap_or_default();
-            self.shard_checkers.resize_with(self.shard_checkers.len().max(seen.len()), Default::default);
-            for (shard, (index, digest, leads)) in seen.into_iter().enumerate() {
-                let (digests, leaders) = &mut self.shard_checkers[shard];
-                let of_shard = |why| format!("shard {}: {why}", shard + 1);
+            for (shard, (index, digest, leads)) in seen {
+                let (digests, leaders) = self.shard_checkers.entry(shard).or_default();
+                let of_shard = |why| format!("shard {shard}: {why}");
                 let verdict =
                     digest.map_or(Ok(()), |digest| digests.observe(n, index, digest).map_err(of_shard));
                 let one = leads.map_or(Ok(()), |term| leaders.observe(n, term)).map_err(of_shard);

@@ -9,6 +9,7 @@ mod batches;
 mod blocking;
 mod change_capture;
 mod clocks;
+mod closed_logs;
 mod comparison;
 mod cross_shard;
 mod dirs;
@@ -195,6 +196,10 @@ subjects! {
     shared_log: shared_log::SCENARIOS, |bug| match bug {
         Bug::AdvertisedReplicaReadsLocally => Promise::Linearizable,
         Bug::ShardTableUpdateLost => Promise::NoLostAck,
+        _ => Promise::Heals,
+    };
+    closed_logs: closed_logs::SCENARIOS, |bug| match bug {
+        Bug::CloseIgnoresSlots => Promise::ExactlyOnce,
         _ => Promise::Heals,
     };
     io_threads: io_threads::SCENARIOS, |bug| {

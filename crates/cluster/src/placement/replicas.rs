@@ -27,6 +27,7 @@ pub struct ShardSizes {
 }
 
 /// The cluster state that placement decisions are based on.
+#[derive(Clone)]
 pub(crate) struct PlacementInput {
     /// All members, marked with whether they vote in shard 0.
     pub(crate) members: Vec<Candidate>,
@@ -81,7 +82,11 @@ impl ReplicaPlacement {
             let steady = shards()
                 .filter(|(_, (planned, actual))| copying < COPIES_MAX && actual.as_ref() == Some(planned));
             let steps = steady.filter_map(|(at, _)| Some((at, self.step(at, prefs, input)?)));
-            steps.min_by_key(|(_, (urgency, ..))| *urgency).map(|(at, (_, voters, why))| (at, (voters, why)))
+            // Among equal steps, that of an empty shard copies nothing.
+            let has_data = |at: usize| input.sizes.shards.get(at + 1).is_some_and(|bytes| *bytes > 0);
+            steps
+                .min_by_key(|(at, (urgency, ..))| (*urgency, has_data(*at)))
+                .map(|(at, (_, voters, why))| (at, (voters, why)))
         })?;
         voters.sort_unstable();
         let what = format!(
@@ -109,7 +114,10 @@ impl ReplicaPlacement {
             first.sort_unstable();
             let is_up =
                 |id: &NodeId| voters.contains(id) || input.member(*id).is_some_and(|m| m.down_for.is_none());
-            if first.iter().all(is_up) && input.has_data_in_each_majority(&first) {
+            if first.iter().all(is_up)
+                && input.has_live_majority(&first)
+                && input.has_data_in_each_majority(&first)
+            {
                 return (first != *voters).then_some((
                     1,
                     first,
@@ -175,6 +183,8 @@ impl ReplicaPlacement {
             return Some((urgency, swapped(from, to), why));
         }
         let all_up = members.iter().all(|m| m.down_for.is_none() || self.load(m.id) == 0);
+        // A new shard is the cheapest to move, but it can move only once it has a leader.
+        let all_up = all_up && input.actual.iter().all(Option::is_some);
         let mut pairs = members
             .iter()
             .rev()
@@ -200,6 +210,12 @@ impl PlacementInput {
         !voters.is_empty() && witnesses.count() * 2 <= voters.len()
     }
 
+    /// Whether a majority of these voters is up.
+    fn has_live_majority(&self, voters: &[NodeId]) -> bool {
+        let is_up = |id: &&NodeId| self.member(**id).is_some_and(|m| m.down_for.is_none());
+        voters.iter().filter(is_up).count() * 2 > voters.len()
+    }
+
     /// A change that copies no data, and so need not wait for other changes.
     fn correction(
         &self,
@@ -213,8 +229,18 @@ impl PlacementInput {
         {
             return Some((actual.clone(), "the destination node is down"));
         }
+
+        // A shard never adopts voters without a live majority, and only a shard that has reached its plan is repaired.
+        if let Some(actual) =
+            actual.filter(|actual| !self.has_live_majority(planned) && self.has_live_majority(actual))
+        {
+            return Some((actual.clone(), "most of the planned nodes are down"));
+        }
+
         let rest: Vec<_> = planned.iter().copied().filter(stays).collect();
-        (rest != planned && self.has_data_in_each_majority(&rest))
+        let has_former_member = planned.iter().any(|id| self.member(*id).is_none());
+        let is_reachable = self.has_live_majority(&rest) || has_former_member;
+        (rest != planned && is_reachable && self.has_data_in_each_majority(&rest))
             .then_some((rest, "a node is being removed"))
     }
 }
@@ -294,6 +320,25 @@ mod tests {
         );
         assert_eq!(ReplicaPlacement::parse(even.setting(7).as_bytes(), 8), None);
         assert_eq!(ReplicaPlacement::parse(even.setting(7).as_bytes(), 7), Some(even));
+    }
+
+    #[test]
+    fn a_plan_without_a_live_majority_is_neither_made_nor_kept() {
+        let input = |leaving| PlacementInput {
+            members: members("-v -v -b -v -"),
+            actual: vec![Some(vec![1, 2, 3])],
+            replication_factor: 3,
+            leaving,
+            sizes: ShardSizes::default(),
+        };
+        let planned = |voters: &[NodeId], leaving| {
+            let next = ReplicaPlacement(vec![voters.to_vec()]).next(&prefs(&[]), &input(leaving));
+            next.map(|(mut next, _)| next.0.remove(0))
+        };
+
+        assert_eq!(planned(&[1, 2, 3], Some(3)), Some(vec![1, 2]));
+        assert_eq!(planned(&[1, 2, 3], Some(2)), Some(vec![1, 3, 4]), "node 2 is replaced, not dropped");
+        assert_eq!(planned(&[1, 3], None), Some(vec![1, 2, 3]));
     }
 
     #[test]

@@ -53,7 +53,7 @@ pub(crate) struct VoterSwap {
 impl PlacementPrefs {
     /// The planned voters of a shard, or `None` if it follows shard 0.
     pub(crate) fn voters_of(&self, shard: &Consensus) -> Option<&Vec<NodeId>> {
-        self.placement.as_ref()?.of(shard.shard().0)
+        self.placement.as_ref()?.of(shard.shard().number())
     }
 
     /// The voters that are preferred as leaders. There is at least one.

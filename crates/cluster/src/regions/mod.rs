@@ -209,7 +209,7 @@ impl Inner {
             }
             _ if names.len() > 1 => format!("a cluster has at most two regions, and this one has {listed}"),
             _ if self.health.is_active_active.load(Ordering::Relaxed) => format!("an active-active region cannot have a standby: start this node with --region {listed}"),
-            _ if self.consensus().log().shards().len() > 1 => format!("a standby region needs {ONE_LOG_BY_RESTORE}"),
+            _ if self.consensus().log().shards().len() > 1 => format!("a standby region needs {NEEDS_ONE_LOG}"),
             _ if self.regions.config.wants_several_logs() => {
                 "a standby region needs a cluster with one log: set shard-logs shared and shard-placement everywhere".to_owned()
             }
@@ -219,9 +219,9 @@ impl Inner {
     }
 }
 
-/// What regions need of a cluster that has had several logs.
-pub const ONE_LOG_BY_RESTORE: &str = "a cluster with one log, and this one has several, which stay open after a merge: set shard-logs shared \
-    and shard-placement everywhere, stop the clients, run `quorate backup`, and continue with the new cluster that `quorate restore` creates";
+/// What regions need of a cluster that has several logs.
+pub const NEEDS_ONE_LOG: &str = "a cluster with one log, and this one has several: set shard-logs shared and shard-placement everywhere, \
+    wait until the slots have moved, and run QUORATE REBALANCE CLOSE-LOGS";
 
 /// Checks that a member may get this region. It can only get the one that the other members already have.
 pub(crate) fn check_region_change(view: &RaftView, known: &Member, region: &str) -> Result<(), String> {

@@ -11,11 +11,14 @@ use futures_util::future::join_all;
 use quorate_env::{Instant, clock};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::command::Command;
-use quorate_keyspace::{INITIAL_VOTERS_PREFIX, Keyspace, SHARDS_MAX, ShardSet, SlotMap, Usage};
+use quorate_keyspace::{
+    INITIAL_VOTERS_PREFIX, Keyspace, SHARDS_MAX, ShardSet, SlotMap, Usage, log_generation,
+};
 use quorate_replica::{NodeId, Options, Replica, ShardSize, Stats, on_executor};
 use tokio::sync::{Notify, mpsc};
 use tokio::task::spawn_local;
 
+use super::closing::HasClosedLogs;
 use super::table::TableCache;
 use crate::membership::Cluster;
 
@@ -31,11 +34,13 @@ pub struct Shards {
     /// Element `n` lists the first `n + 1` replicas, so that borrowed slices stay valid when a shard is added.
     lists: [OnceCell<Vec<Replica>>; SHARDS_MAX],
     open: Cell<usize>,
+    /// The generation of logs that shard 0 has reached. While it replays its log, that may be older than the stored one.
+    pub(super) generation: Cell<u32>,
     /// The newest slot map that any local shard knows.
     newest: RefCell<Arc<SlotMap>>,
     /// The slot map used for routing, all of whose shards are open. A shard reroutes commands for keys that it does not own.
     slot_map: RefCell<Arc<SlotMap>>,
-    is_sharded: Cell<bool>,
+    pub(super) is_sharded: Cell<bool>,
     /// Notified when the replicated settings of a shard change.
     changed: Notify,
     /// When a shard's ACL users last changed, unless all shards are known to agree since.
@@ -63,6 +68,7 @@ impl Shards {
         Self {
             lists: std::array::from_fn(|_| OnceCell::new()),
             open: Cell::new(0),
+            generation: Cell::new(0),
             newest: RefCell::default(),
             slot_map: RefCell::default(),
             is_sharded: Cell::new(false),
@@ -84,8 +90,20 @@ impl Shards {
     }
 
     /// Updates the slot map from a shard's replicated settings.
-    pub fn on_settings_changed(&self, directory: &BTreeMap<String, Vec<u8>>) {
-        let Some(slot_map) = SlotMap::of(directory) else { return };
+    pub fn on_settings_changed(&self, shard: usize, directory: &BTreeMap<String, Vec<u8>>) {
+        let generation = log_generation(directory);
+        if shard == 0 && generation > self.generation.get() {
+            // The epochs of the slot map start again.
+            self.generation.set(generation);
+            self.newest.take();
+            self.slot_map.take();
+            self.is_sharded.set(false);
+            self.changed.notify_one();
+        }
+
+        let Some(slot_map) = SlotMap::of(directory).filter(|_| generation == self.generation.get()) else {
+            return;
+        };
         self.is_sharded.set(true);
         if slot_map.epoch() > self.newest.borrow().epoch() {
             self.newest.replace(Arc::new(slot_map));
@@ -111,7 +129,7 @@ impl Shards {
 
     fn adopt_newest_slot_map(&self) {
         let newest = self.newest.borrow();
-        if newest.count() <= self.open.get() {
+        if newest.count() <= self.running().len() {
             self.slot_map.replace(newest.clone());
         }
     }
@@ -145,6 +163,12 @@ impl Shards {
     }
 
     /// Like [`Self::all`], including shards that are still being bootstrapped.
+    pub fn running(&self) -> &[Replica] {
+        let opened = self.opened();
+        if self.has_closed_replicas() { &opened[..1] } else { opened }
+    }
+
+    /// Like [`Self::running`], including closed shards. It never gets shorter, so a shard number stays valid across an `await`.
     pub fn opened(&self) -> &[Replica] {
         self.lists[self.open.get().saturating_sub(1)].get().map_or(&[], Vec::as_slice)
     }
@@ -190,7 +214,10 @@ impl Shards {
     pub async fn catch_up(&self) {
         let first = &self.opened()[0];
         first.catch_up().await;
-        while self.founders_of_next().is_some() || !self.is_newest(&self.slot_map()) {
+        while self.is_close_pending()
+            || self.founders_of_next().is_some()
+            || !self.is_newest(&self.slot_map())
+        {
             clock::sleep(POLL_INTERVAL).await;
         }
         first.consensus().mark_shards_open();
@@ -200,14 +227,27 @@ impl Shards {
 
     /// The initial membership of the first shard that is not open, if shard 0 has announced it.
     fn founders_of_next(&self) -> Option<Vec<u8>> {
-        let name = format!("{INITIAL_VOTERS_PREFIX}{}", self.open.get());
+        // A replay of shard 0 announces shards that are closed by now (R231).
+        if self.generation.get() != self.stored_generation() {
+            return None;
+        }
+        let name = format!("{INITIAL_VOTERS_PREFIX}{}", self.running().len());
         self.opened()[0].with_keyspace(|k| k.metadata().get(&name).cloned())
     }
 
-    /// Opens each shard that shard 0 announces, for as long as the node runs. Returns when one of them stops, with its result.
+    /// Opens each shard that shard 0 announces, and closes those that it closes, for as long as the node runs. Returns when an open
+    /// shard stops, with its result, or with [`HasClosedLogs`].
     pub async fn keep_open(&self, cluster: &Cluster, options: impl Fn(usize) -> Options) -> io::Result<()> {
         let (ended, mut why) = mpsc::unbounded_channel();
         loop {
+            if self.is_close_pending() {
+                if let Some(deletion) = self.close(cluster).await? {
+                    let ended = ended.clone();
+                    spawn_local(async move { deletion.await.map_err(|error| ended.send(Err(error))) });
+                }
+                continue;
+            }
+
             let number = self.open.get();
             let Some(founders) = self.founders_of_next() else {
                 tokio::select! {
@@ -216,14 +256,22 @@ impl Shards {
                     () = self.changed.notified() => continue,
                 }
             };
+            if self.has_closed_replicas() {
+                return Err(io::Error::other(HasClosedLogs));
+            }
+
             let (consensus, feed) = cluster.open_shard(number as u32, &founders).await?;
+            let group = consensus.clone();
             let options = options(number);
             let executor = options.executor.clone();
             let (replica, runner) =
                 on_executor(&*executor, move || Replica::new(consensus, feed, options)).await?;
             let (ended, driver) = (ended.clone(), spawn_local(runner.run()));
             spawn_local(async move {
-                let _ = ended.send(driver.await.unwrap_or_else(|panic| Err(io::Error::other(panic))));
+                let result = driver.await.unwrap_or_else(|panic| Err(io::Error::other(panic)));
+                if !group.is_closed() {
+                    let _ = ended.send(result);
+                }
             });
             self.add(replica);
         }
@@ -295,7 +343,7 @@ impl Shards {
         // Large shards retain that much log anyway, and their snapshots would cost more than they free.
         let most = most.max(2 * self.sum(Replica::snapshot_bytes));
         let stats = self.opened()[0].consensus().log().stats();
-        let holder = stats.held_by.and_then(|shard| self.opened().get(shard.0 as usize));
+        let holder = stats.held_by.and_then(|shard| self.running().get(shard.number() as usize));
         if let Some(holder) = holder.filter(|_| self.is_multi_shard() && stats.bytes_on_disk > most) {
             holder.compact_whole_log();
         }

@@ -5,15 +5,19 @@
 //! of shard 0 starts no other change, removes no member and does not report success (R19).
 //!
 //! - [`local`]: this node's replicas, and key routing.
+//! - `closing`: what a node does when log 0 closes the other logs.
 //! - `leaders`: leader placement.
 //! - [`quorum_loss`]: continuing after the loss of a majority.
 //! - `replica_placement`: adding and dropping replicas.
+//! - `room`: whether the nodes have room for a change of layout.
 
 pub mod advertised;
+pub(crate) mod closing;
 pub(crate) mod leaders;
 pub mod local;
 pub mod quorum_loss;
 pub(crate) mod replica_placement;
+mod room;
 mod table;
 
 use std::io;
@@ -69,6 +73,11 @@ impl RaftGroups {
 
     pub(crate) fn open(&self) -> Vec<Consensus> {
         self.open.lock().expect("not poisoned").clone()
+    }
+
+    /// Forgets all these shards, because they are closed.
+    pub(crate) fn clear(&self) {
+        self.open.lock().expect("not poisoned").clear();
     }
 
     /// The voters of a shard that should have `voters` but does not yet, if there is one.
@@ -138,13 +147,13 @@ impl Inner {
                 || shard.view().leader.is_none_or(|id| !voters.contains(&id))
         };
         if let Some(at) = open.iter().position(lags) {
-            return Some(open[at].shard().0 as usize);
+            return Some(open[at].shard().number() as usize);
         }
         let current = join_all(open.iter().map(Consensus::is_current)).await;
         open.iter()
             .zip(current)
             .position(|(shard, is_current)| !is_current || lags(shard))
-            .map(|at| open[at].shard().0 as usize)
+            .map(|at| open[at].shard().number() as usize)
     }
 }
 
@@ -178,8 +187,13 @@ impl Cluster {
         Box::pin(async move {
             let first = self.consensus();
             let identity = first.identity();
-            let dir = identity.dir().join("shards").join(number.to_string()).join("snapshots");
-            let (consensus, feed) = first.start_shard(ShardId(number), dir, founders, self.handler()).await?;
+            let id = if is_injected(Bug::ReopenedLogKeepsItsId) {
+                ShardId(number)
+            } else {
+                first.log().shard_id(number)
+            };
+            let dir = identity.dir().join("shards").join(id.to_string()).join("snapshots");
+            let (consensus, feed) = first.start_shard(id, dir, founders, self.handler()).await?;
             self.shards().open.lock().expect("not poisoned").push(consensus.clone());
             tokio::spawn(maintain_shard(self.clone(), consensus.clone()).instrument(consensus.span()));
             Ok((consensus, feed))
@@ -187,12 +201,12 @@ impl Cluster {
     }
 }
 
-/// Maintains a shard's membership, leader placement and cluster version while this node leads it. Runs as long as the node.
+/// Maintains a shard's membership, leader placement and cluster version while this node leads it. Runs until the shard is closed.
 async fn maintain_shard(cluster: Cluster, shard: Consensus) {
     let first = cluster.consensus();
     let (mut reported, mut due) = (String::new(), Instant::now());
     let mut verified = VerifiedNodes::default();
-    while shard.until_leading().await {
+    while shard.until_leading().await && !shard.is_closed() {
         if shard.level() < first.level() {
             shard.raise_level(first.level()).await;
         }

@@ -114,7 +114,13 @@ impl Cluster {
         missing.sort_unstable();
         missing.dedup();
         let is_lost = !can_elect || witness_ahead.is_some();
-        is_lost.then(|| LostLog { log: log.shard().0 as usize, missing, copies, survivors, witness_ahead })
+        is_lost.then(|| LostLog {
+            log: log.shard().number() as usize,
+            missing,
+            copies,
+            survivors,
+            witness_ahead,
+        })
     }
 
     /// Checks that this node can continue each of these logs.

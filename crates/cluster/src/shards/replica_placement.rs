@@ -12,8 +12,8 @@ use crate::failure_detector::Liveness;
 use crate::membership::{Cluster, Inner};
 use crate::placement::replicas::{PlacementInput, ReplicaPlacement, ShardSizes, assign_leaders, list};
 
-/// How long a removal waits for the shards, and how long placement avoids the node being removed.
-const REMOVAL_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(8), Duration::from_secs(30));
+/// How long a removal waits for the shards.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long a leader trusts its knowledge of the nodes' replicas before it asks again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -25,6 +25,15 @@ pub(crate) struct VerifiedNodes {
     /// The term, the index of the membership entry, and the target members for which `nodes` is valid.
     as_of: (u64, u64, Vec<NodeId>),
     since: Option<Instant>,
+}
+
+/// A removal in progress. However it ends, placement then treats the node like any other, and gives shards their missing replicas back.
+pub(crate) struct Leaving<'a>(&'a Inner);
+
+impl Drop for Leaving<'_> {
+    fn drop(&mut self) {
+        self.0.leaving.lock().expect("not poisoned").take();
+    }
 }
 
 impl Inner {
@@ -51,7 +60,7 @@ impl Inner {
             .open()
             .iter()
             .filter(|shard| prefs.voters_of(shard).is_some())
-            .map(|shard| (shard.shard().0, shard.view()))
+            .map(|shard| (shard.shard().number(), shard.view()))
             .collect()
     }
 
@@ -66,35 +75,32 @@ impl Inner {
             first.voters.clone_from(voters);
             choices.push(prefs.leaders(&first));
         }
-        let number = shard.shard().0 as usize;
+        let number = shard.shard().number() as usize;
         choices.truncate(prefs.shards.max(number + 1));
         assign_leaders(&choices)[number]
     }
 
-    fn placement_input(&self) -> PlacementInput {
+    pub(super) fn placement_input(&self) -> PlacementInput {
         let actual = self
             .shards
             .open()
             .into_iter()
             .map(|shard| Some(shard.view()).filter(|view| view.leader.is_some()).map(|view| view.voters));
-        let leaving = self
-            .leaving
-            .lock()
-            .expect("not poisoned")
-            .filter(|(_, since)| since.elapsed() < REMOVAL_TIMEOUTS.1);
         PlacementInput {
             members: self.candidates(&self.consensus().view()),
             actual: actual.collect(),
             sizes: self.sizes.lock().expect("not poisoned").clone(),
             replication_factor: self.replication_factor(),
-            leaving: leaving.map(|(id, _)| id),
+            leaving: *self.leaving.lock().expect("not poisoned"),
         }
     }
 
-    /// Waits, on the leader of shard 0, until a member that is being removed has no vote in any placed shard.
-    pub(crate) async fn until_unplaced(&self, id: NodeId) -> Result<(), String> {
+    /// Waits, on the leader of shard 0, until a member that is being removed has no vote in any placed shard. Placement avoids the member
+    /// until the result is dropped.
+    pub(crate) async fn until_unplaced(&self, id: NodeId) -> Result<Leaving<'_>, String> {
         let began = Instant::now();
-        *self.leaving.lock().expect("not poisoned") = Some((id, began));
+        *self.leaving.lock().expect("not poisoned") = Some(id);
+        let leaving = Leaving(self);
         loop {
             let (prefs, mut needs_it) = (self.prefs(), None);
             for shard in self.shards.open() {
@@ -104,14 +110,14 @@ impl Inner {
                         || shard.voters_other_than(&shard.view().voters).is_some()
                 };
                 if planned.contains(&id) || !shard.is_current().await || has_vote() {
-                    needs_it = Some(shard.shard().0);
+                    needs_it = Some(shard.shard().number());
                     break;
                 }
             }
             match needs_it {
-                None => return Ok(()),
+                None => return Ok(leaving),
                 Some(_) if !self.consensus().view().is_leader => return Err(NOT_LEADING.to_owned()),
-                Some(shard) if began.elapsed() > REMOVAL_TIMEOUTS.0 => {
+                Some(shard) if began.elapsed() > REMOVAL_TIMEOUT => {
                     return Err(format!(
                         "shard {shard} has no leader, or still needs it. Keep all nodes running, and try again"
                     ));

@@ -150,6 +150,8 @@ async fn start_node(env: Env, mut args: StartArgs) -> io::Result<(Cluster, Repli
     };
     let (consensus, feed) = Consensus::start(start, cluster.handler()).await?;
     cluster.attach(consensus.clone());
+    // The previous run may have ended before it had deleted them.
+    consensus.drop_closed_shards().await?;
     cluster.spawn_region_tasks();
     tokio::spawn(cluster.clone().follow_timelines());
     if bootstraps_cluster && !identity.is_initialized() {

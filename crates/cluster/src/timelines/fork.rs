@@ -200,7 +200,7 @@ impl Cluster {
         for log in self.groups() {
             while log.view().term < term || !log.is_current().await {
                 if began.elapsed() > STEP_TIMEOUT {
-                    return Err(format!("log {} has not elected a leader yet", log.shard().0));
+                    return Err(format!("log {} has not elected a leader yet", log.shard().number()));
                 }
                 clock::sleep(POLL_INTERVAL).await;
             }

@@ -10,6 +10,7 @@ use futures_util::future::join_all;
 use futures_util::stream::FuturesUnordered;
 use quorate_env::{Env, clock};
 use quorate_keyspace::FORK_TERMS;
+use quorate_log::{ShardId, stored_generation};
 use quorate_replica::recovery::rewind::{list_lost_writes, rewind};
 use quorate_replica::{Announcement, Identity, Secret, Timeline, TimelineClient, Transition};
 
@@ -94,7 +95,10 @@ impl StartingNode<'_> {
     }
 
     fn has_several_logs(&self) -> io::Result<bool> {
-        Ok(!self.env.disk.list(&self.identity.dir().join("shards"))?.is_empty())
+        let (disk, dir) = (&*self.env.disk, self.identity.dir());
+        let generation = stored_generation(disk, &dir.join("log"))?;
+        let is_closed = |name: &String| name.parse().is_ok_and(|id| !ShardId(id).is_in(generation));
+        Ok(!disk.list(&dir.join("shards"))?.iter().all(is_closed))
     }
 
     /// Returns the error that restarts this node, once there is a later timeline. A repair would wait for the earlier one for ever.

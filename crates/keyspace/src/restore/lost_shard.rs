@@ -4,7 +4,7 @@ use quorate_inject::{Bug, is_injected};
 
 use crate::state::change_capture::CaptureTarget;
 use crate::state::keyspace::{Keyspace, Meta};
-use crate::state::settings::{ARRIVED, SHARD, is_common};
+use crate::state::settings::{ARRIVED, SHARD, is_inherited};
 use crate::state::slot_map::{SLOT_MAP_SETTING, SlotMap};
 use crate::state::table::VERSION_MAX;
 
@@ -24,7 +24,7 @@ impl Keyspace {
             return empty;
         }
         let mut metadata = self.meta.metadata.clone();
-        metadata.retain(|name, _| is_common(name.as_bytes()));
+        metadata.retain(|name, _| is_inherited(name));
         // Every WATCH that started in the lost shard must fail.
         let version = (version + LOST_VERSIONS).min(VERSION_MAX / 2).max(version);
         let number = if is_injected(Bug::LostLogForgetsSlots) { slot_map.count() } else { shard };

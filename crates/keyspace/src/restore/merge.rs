@@ -58,9 +58,10 @@ impl Keyspace {
     /// # Errors
     /// If a shard is missing, or the states are from inconsistent points in time.
     pub fn check_slots(shards: &[&Self]) -> Result<(), MergeError> {
+        let shards = Vec::from_iter((0..).zip(shards).filter(|(_, shard)| !shard.is_closed_in(shards[0])));
         for slot in 0..crate::SLOTS {
             // A shard that is not bootstrapped yet believes that it is the only one.
-            let bootstrapped = (0..).zip(shards).filter(|(number, shard)| shard.settings.shard == *number);
+            let bootstrapped = shards.iter().filter(|(number, shard)| shard.settings.shard == *number);
             let owners = bootstrapped
                 .filter(|(_, shard)| {
                     shard.slot_map().is_none_or(|slot_map| slot_map.owner(slot) == shard.shard())
@@ -70,7 +71,7 @@ impl Keyspace {
                 return Err(MergeError::Slot { slot, owners });
             }
         }
-        let sharded = || shards.iter().filter_map(|shard| Some((shard.shard(), shard.slot_map()?)));
+        let sharded = || shards.iter().filter_map(|(_, shard)| Some((shard.shard(), shard.slot_map()?)));
         let Some((_, newest)) = sharded().max_by_key(|(_, slot_map)| slot_map.epoch()) else { return Ok(()) };
         let own = |number| sharded().find(|(shard, _)| *shard == number).map(|(_, slot_map)| slot_map);
         let is_behind = |shard: &usize| {
@@ -84,8 +85,9 @@ impl Keyspace {
     ///
     /// # Errors
     /// If a shard is missing, or the states are from inconsistent points in time.
-    pub fn merge(mut self, others: Vec<Self>) -> Result<Self, MergeError> {
+    pub fn merge(mut self, mut others: Vec<Self>) -> Result<Self, MergeError> {
         Self::check_slots(&std::iter::once(&self).chain(&others).collect::<Vec<_>>())?;
+        others.retain(|other| !other.is_closed_in(&self));
         for mut other in others {
             self.lose_deletions_of(&other);
             self.take_keys_of(&mut other)?;

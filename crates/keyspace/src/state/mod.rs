@@ -40,6 +40,7 @@
 //! | `retention` | the counts and limits of the memory that is not live data |
 //! | `snapshot`, `digest` | writing a snapshot and computing the content digest, in slices |
 //! | `metadata_only` | the state of a witness or a non-hosting node |
+//! | `closed_logs` | the generation of the logs, and their last close |
 //! | `slot`, `slot_map`, `migration_inventory` | hash slots; their assignment to shards; the keys of a slot migration |
 
 pub(crate) mod access;
@@ -51,6 +52,7 @@ pub(crate) mod cache_leases;
 pub(crate) mod change_capture;
 pub(crate) mod changed_keys;
 pub(crate) mod changes;
+pub(crate) mod closed_logs;
 pub(crate) mod contents;
 pub(crate) mod counters;
 pub(crate) mod database;

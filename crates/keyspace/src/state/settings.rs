@@ -3,6 +3,7 @@
 use quorate_data::encodings::EncodingRules;
 use quorate_data::number::parse_i64;
 
+use crate::state::closed_logs::LOG_GENERATION_SETTING;
 use crate::state::evict::EvictionPolicy;
 use crate::state::keyspace::Meta;
 use crate::state::memory_stamp::GENERATION_SETTING;
@@ -22,6 +23,11 @@ pub(crate) const SHARD: &str = "shards.number";
 
 /// Setting: the version at which slots last arrived from another shard.
 pub(crate) const ARRIVED: &str = "shards.arrived";
+
+/// Whether a new shard gets this setting from shard 0.
+pub(crate) fn is_inherited(name: &str) -> bool {
+    is_common(name.as_bytes()) || name == LOG_GENERATION_SETTING
+}
 
 /// Whether a setting has the same value in all shards.
 pub(crate) fn is_common(name: &[u8]) -> bool {

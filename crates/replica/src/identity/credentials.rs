@@ -30,11 +30,12 @@ impl HelloExtension {
 
     /// The flags that select `shard`. A node that predates sharding has only shard 0.
     pub(crate) fn flags_of(shard: ShardId) -> u16 {
-        (shard.0 as u16) << Self::SHARD
+        (shard.number() as u16) << Self::SHARD
     }
 
-    pub(crate) fn shard(self) -> ShardId {
-        ShardId((self.flags >> Self::SHARD).into())
+    /// The number of the shard. Its generation is part of the cluster ID in the handshake.
+    pub(crate) fn shard_number(self) -> u32 {
+        (self.flags >> Self::SHARD).into()
     }
 
     pub(crate) fn is_repair(self) -> bool {

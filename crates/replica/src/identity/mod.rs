@@ -870,7 +870,8 @@ impl Identity {
         if is_recovering || !self.is_shard_zero() && is_injected(Bug::OnlyFirstLogIsChecked) {
             return Ok(());
         }
-        let of = if self.is_shard_zero() { String::new() } else { format!(" of shard {}", self.shard.0) };
+        let of =
+            if self.is_shard_zero() { String::new() } else { format!(" of shard {}", self.shard.number()) };
         let why = format!(
             "node {id} comes back with less than it acknowledged: its log{of} ends at index {last}, but it had index {acknowledged} \
              on disk. Its data directory is an older copy or was damaged. If the cluster serves, run QUORATE NODE REMOVE {id} and \

@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::io;
 
-use quorate_keyspace::Restore;
 use quorate_keyspace::batch::{BatchReader, Element};
+use quorate_keyspace::{Restore, START_PREFIX};
 use quorate_log::{Entry, Log, ShardId};
 
 use super::RunId;
@@ -15,8 +15,6 @@ use crate::codec::EntryKind;
 use crate::snapshot::{READ_BYTES, SnapshotFile, SnapshotStore};
 use crate::types::NodeId;
 
-/// The prefix of these records' names in the replicated settings.
-pub(crate) const START_PREFIX: &str = "member.start.";
 /// The internal command that writes a record.
 pub(crate) const RECORD: &[u8] = b"\0directory.set";
 

@@ -363,6 +363,11 @@ impl Identity {
         self.bus_cluster.load(Ordering::SeqCst)
     }
 
+    /// What the handshake of this shard XORs into [`Self::bus_cluster`], so that a closed shard never talks to its successor (R231).
+    pub(crate) fn generation_mask(&self) -> u64 {
+        generation_mask(self.shard.generation())
+    }
+
     /// Like [`Self::bus_cluster`], but a detached node has that of the timeline that its files belong to (R198).
     pub(crate) fn repair_cluster(&self) -> u64 {
         let mut attached = self.stored().clone();
@@ -388,6 +393,12 @@ impl Identity {
             || last_term >= timeline.election_floor.unwrap_or(timeline.term)
             || is_injected(Bug::FencedRegionElects)
     }
+}
+
+/// What a generation of logs changes in a cluster ID. It is 0 for the first generation, and different for each.
+#[must_use]
+pub fn generation_mask(generation: u32) -> u64 {
+    u64::from(generation).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
 #[cfg(test)]

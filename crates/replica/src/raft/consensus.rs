@@ -9,10 +9,12 @@
 //! | `tasks` | background tasks that enable elections and follow changes of leader and membership |
 //! | `proposer` | proposes batches on the leader, and raises the cluster version |
 //! | `recovering` | decides when the shared log is trusted again |
+//! | `closing` | records that the other shards are closed, and deletes their entries and files |
 //! | `view` | the Raft state of a shard, as this node sees it |
 //! | `membership` | membership changes and leadership transfer |
 //! | `requests` | requests to other nodes: read index, status, joining and administration |
 
+mod closing;
 mod membership;
 mod proposer;
 mod recovering;

@@ -109,7 +109,7 @@ impl Discards {
             stored.barrier = 0;
         }
 
-        let own = orders.iter().filter(|order| order.id.shard == identity.shard().0).cloned();
+        let own = orders.iter().filter(|order| order.id.shard == identity.shard().number()).cloned();
         let (orders, past): (Vec<_>, Vec<_>) = own.partition(|order| order.id.index > covered);
         for DiscardOrder { id, .. } in past {
             tracing::info!("this node is past request {id}, which can be removed from discard-requests");
@@ -195,7 +195,7 @@ impl Discards {
         // In this order, a crash cannot leave a state that is wrong, but seems to be past the barrier.
         self.snapshots.mark_diverged(&DivergenceMark { index: index.max(barrier), excluded })?;
         self.store(|stored| (stored.barrier, stored.promise) = (stored.barrier.max(barrier), None))?;
-        Ok(Diverged::by_discard(self.identity.shard().0, index))
+        Ok(Diverged::by_discard(self.identity.shard().number(), index))
     }
 
     fn answer(&self, index: u64, has_data: bool) -> Answer {
@@ -207,7 +207,7 @@ impl Discards {
                 let completed = state.completed.clone().filter(|(completed, _)| *completed == index);
                 EntryState::Saved(completed.map(|(_, places)| places).unwrap_or_default())
             }
-            _ if self.progress.has_applied(self.identity.shard().0, index) => {
+            _ if self.progress.has_applied(self.identity.shard().number(), index) => {
                 state.wanted_snapshot = state.wanted_snapshot.max(index);
                 EntryState::Applied
             }
@@ -296,7 +296,7 @@ impl RpcServer {
 
     /// Reports a loss unless this node knows that it has never applied the entry from which the others have discarded a request.
     fn report_if_applied(&self, barrier: u64) {
-        let (discards, shard) = (&self.history.discards, self.shard.0);
+        let (discards, shard) = (&self.history.discards, self.shard.number());
         let last = self.log.state(self.shard).last.map_or(0, |(index, _)| index);
         let has_entry = last.max(self.snapshots.newest_index()) >= barrier;
         // A crash or a rewind leaves no exact record.

@@ -178,7 +178,7 @@ impl Consensus {
                 None => self.identity.max_level_of(*id) < COMPARES_SINCE_LEVEL,
             });
         }
-        let shard = self.shard().0;
+        let shard = self.shard().number();
         if count * 2 <= voters
             && self.identity.integrity().update_comparisons(|all| all.diverged.insert(shard))
         {
@@ -193,7 +193,7 @@ impl Consensus {
 
     /// Stops the node, so that its next start copies the shard from one of `sources`. Returns false if that cannot be recorded.
     pub(crate) fn stop_as_diverged(&self, index: u64, sources: &[NodeId]) -> bool {
-        let diverged = Diverged { shard: self.shard().0, index, is_by_discard: false };
+        let diverged = Diverged { shard: self.shard().number(), index, is_by_discard: false };
         let members = self.view().members;
         let others =
             members.iter().filter(|(id, _)| !sources.contains(id) && **id != self.identity.node_id());

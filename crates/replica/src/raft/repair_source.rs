@@ -51,7 +51,7 @@ impl RpcServer {
                 None => (None, None),
             },
             RepairRequest::MayDiscard => {
-                let others = (1..).map_while(|shard| self.shards.get(ShardId(shard)));
+                let others = (1..).map_while(|number| self.shards.get(self.log.shard_id(number)));
                 let servers = Vec::from_iter(std::iter::once(self.clone()).chain(others));
                 let each =
                     join_all(servers.iter().map(|server| server.can_do_without(caller.hello.from))).await;

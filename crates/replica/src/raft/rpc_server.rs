@@ -117,6 +117,17 @@ impl ShardServers {
         self.0.lock().expect("not poisoned").get(&shard).cloned()
     }
 
+    /// The server of the shard with this number. A run of a node has only one generation of shards.
+    fn numbered(&self, number: u32) -> Option<Arc<RpcServer>> {
+        let servers = self.0.lock().expect("not poisoned");
+        servers.values().find(|server| server.shard.number() == number).cloned()
+    }
+
+    /// Drops the server of a shard that has stopped.
+    pub(crate) fn remove(&self, shard: ShardId) {
+        self.0.lock().expect("not poisoned").remove(&shard);
+    }
+
     /// Drops all servers, to break their reference cycle.
     pub(crate) fn close(&self) {
         self.0.lock().expect("not poisoned").clear();
@@ -185,9 +196,9 @@ impl RpcServer {
         if hello.extension.is_some_and(HelloExtension::is_identify) {
             return self.serve_identify(&heard, stream).await;
         }
-        if hello.shard() != self.shard {
+        if hello.shard_number() != 0 {
             // If the shard is not open here yet, the caller retries shortly.
-            let Some(server) = self.shards.get(hello.shard()) else { return Ok(()) };
+            let Some(server) = self.shards.numbered(hello.shard_number()) else { return Ok(()) };
             let open = server.shutdown.guard();
             return tokio::select! {
                 biased;
@@ -215,9 +226,9 @@ impl RpcServer {
             id: hello.from,
             run: caller.run(),
             max_level: hello.max_level(),
-            cluster: hello.cluster,
+            cluster: hello.cluster ^ self.identity.generation_mask(),
         };
-        let timeline = (hello.class != Class::Join).then(|| self.identity.timeline_guard(hello.cluster));
+        let timeline = (hello.class != Class::Join).then(|| self.identity.timeline_guard(caller.cluster));
         let (r, w) = tokio::io::split(stream);
         let (mut reader, writer) =
             (MessageReader::new(r, JOIN_BYTES_MAX), MessageWriter::new(w).guarded_by(timeline));
@@ -278,7 +289,7 @@ impl RpcServer {
         if hello.class == Class::Join {
             return Ok(());
         }
-        if hello.cluster != self.identity.bus_cluster() {
+        if hello.cluster ^ self.identity.generation_mask() != self.identity.bus_cluster() {
             let why = match self.identity.timeline().peers.is_empty() {
                 true => "the caller belongs to another cluster",
                 false => {

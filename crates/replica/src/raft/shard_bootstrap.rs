@@ -28,7 +28,7 @@ const HEAD_START: u32 = 3;
 pub fn preferred_leader(shard: ShardId, voters: &[NodeId], first: Option<NodeId>) -> Option<NodeId> {
     let mut voters = voters.to_vec();
     voters.sort_unstable();
-    let number = shard.0 as usize;
+    let number = shard.number() as usize;
     let is_given = first.is_some() && voters.get(number).copied() == first;
     voters.get(if is_given { 0 } else { number.checked_rem(voters.len())? }).copied()
 }
@@ -74,7 +74,7 @@ impl Consensus {
         let named = membership_in(founders, self.identity.cluster()).map_err(|error| {
             io::Error::new(
                 error.kind(),
-                format!("the initial membership of shard {} cannot be decoded: {error}", shard.0),
+                format!("the initial membership of shard {} cannot be decoded: {error}", shard.number()),
             )
         })?;
         // A shard that the former cluster had only planned is created by the restored node. It is the only voter until all shards exist.

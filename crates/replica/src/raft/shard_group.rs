@@ -5,7 +5,6 @@ use std::time::Duration;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use quorate_env::{clock, timeout};
-use quorate_log::ShardId;
 
 use super::consensus::Consensus;
 use super::heartbeat::next_beat;
@@ -33,9 +32,9 @@ impl Consensus {
     /// A tracing span that names the shard. Shard 0 has none.
     #[must_use]
     pub fn span(&self) -> tracing::Span {
-        match self.shard() {
-            ShardId(0) => tracing::Span::none(),
-            ShardId(shard) => tracing::error_span!(parent: None, "group", shard),
+        match self.shard().number() {
+            0 => tracing::Span::none(),
+            shard => tracing::error_span!(parent: None, "group", shard),
         }
     }
 

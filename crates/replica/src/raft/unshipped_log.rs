@@ -178,7 +178,7 @@ impl RpcServer {
     pub(super) fn note_shipped(&self, shipped: &[Option<u64>]) {
         self.shipping.set_shipped(shipped.first().copied().flatten());
         for (shard, index) in (0..).zip(shipped).skip(1) {
-            self.shards.get(ShardId(shard)).inspect(|server| server.shipping.set_shipped(*index));
+            self.shards.get(self.log.shard_id(shard)).inspect(|server| server.shipping.set_shipped(*index));
         }
     }
 

@@ -11,13 +11,13 @@ use crate::snapshot::{SnapshotFile, SnapshotStore};
 
 /// The number of shards in a log.
 pub(crate) fn shard_count(log: &Log) -> u32 {
-    log.shards().iter().map(|shard| shard.0 + 1).max().unwrap_or(1)
+    log.shards().iter().map(|shard| shard.number() + 1).max().unwrap_or(1)
 }
 
 pub(crate) fn snapshot_dir(dir: &Path, shard: ShardId) -> PathBuf {
     match shard {
         SHARD => dir.join("snapshots"),
-        ShardId(number) => dir.join("shards").join(number.to_string()).join("snapshots"),
+        ShardId(id) => dir.join("shards").join(id.to_string()).join("snapshots"),
     }
 }
 

@@ -6,14 +6,13 @@ use std::path::Path;
 
 use quorate_bus::secret::Secret;
 use quorate_env::{Env, wall_ms};
-use quorate_keyspace::Keyspace;
+use quorate_keyspace::{Keyspace, START_PREFIX};
 use quorate_log::{Log, Options, ShardId};
 
 use super::predecessor::Predecessor;
 use super::unsafe_recovery::{NewCluster, SEGMENT_BYTES, append_only_voter, close_trusted, only_voter};
 use crate::durable::durable;
 use crate::identity::Identity;
-use crate::identity::start_records::START_PREFIX;
 use crate::identity::timeline::fork_term;
 use crate::snapshot::{READ_BYTES, SnapshotStore};
 use crate::types::{Membership, NodeId, SnapshotMeta, StoredMembership, log_id};

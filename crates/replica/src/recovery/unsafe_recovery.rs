@@ -191,7 +191,7 @@ pub fn consistent_cut(env: &Env, dir: &Path, point: Option<RecoveryPoint>) -> io
         point.map_or(RecoveryTarget::Newest, RecoveryTarget::Before),
     )?;
     for (shard, state) in (0..).zip(shards.states()) {
-        let last = ShardData::read(env, dir, &log, ShardId(shard))?.map_or((0, 0), |data| data.last);
+        let last = ShardData::read(env, dir, &log, log.shard_id(shard))?.map_or((0, 0), |data| data.last);
         ends.shards.push(ShardCut { last, kept: state.index(), time_ms: state.time_ms() });
     }
     for (tid, shard) in shards.partial_transactions() {
@@ -292,10 +292,10 @@ pub async fn accept_loss_replacing(
     }
     identity.update_timeline(|new| new.ancestry = old.ancestry_with(terms_of(&log)))?;
     let me = (before.node_id, identity.incarnation());
-    for shard in (ends.named + 1..shard_count(&log)).map(ShardId) {
+    for shard in (ends.named + 1..shard_count(&log)).map(|number| log.shard_id(number)) {
         clear_shard(env, dir, &log, shard, me.0).await?;
     }
-    for shard in (1..=ends.named).map(ShardId) {
+    for shard in (1..=ends.named).map(|number| log.shard_id(number)) {
         // A shard that was about to be created would wait for its old founders.
         init_log(&log, shard, only_voter(me.0, &Membership::default(), me.1)?).await?;
         force_only_voter(env, dir, &log, shard, me, term).await?;
@@ -319,7 +319,7 @@ fn recorded_start(env: &Env, dir: &Path, log: &Log, id: NodeId) -> io::Result<u6
 /// The term of a timeline that starts from this directory now. It exceeds `used`.
 fn next_fork_term(env: &Env, dir: &Path, mut used: u64, id: NodeId) -> io::Result<u64> {
     let log = point_in_time::open_log_read_only(env, dir)?;
-    for shard in (0..shard_count(&log)).map(ShardId) {
+    for shard in (0..shard_count(&log)).map(|number| log.shard_id(number)) {
         used = used.max(ShardData::read(env, dir, &log, shard)?.map_or(0, |data| data.term()));
     }
     Ok(fork_term(used, wall_ms(), id, logged_level(&log, SHARD)))

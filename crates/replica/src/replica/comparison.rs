@@ -178,7 +178,7 @@ impl Replica {
         if let (Err(why), true) = (repaired, is_new) {
             tracing::error!(
                 "the contents of shard {} at entry {} differ between replicas, and this replica is not replaced: {why}",
-                shard.0,
+                shard.number(),
                 point.index
             );
         }
@@ -186,7 +186,7 @@ impl Replica {
 
     /// Returns whether that is a change.
     fn set_diverged(&self, is_diverged: bool) -> bool {
-        let (shard, integrity) = (self.consensus().shard().0, self.consensus().identity().integrity());
+        let (shard, integrity) = (self.consensus().shard().number(), self.consensus().identity().integrity());
         integrity.update_comparisons(|all| {
             if is_diverged { all.diverged.insert(shard) } else { all.diverged.remove(&shard) }
         })

@@ -49,7 +49,7 @@ impl Replica {
     /// Decides whether this replica holds before an entry, and makes its promise.
     fn begin_hold(&self, entry: &CommittedEntry) -> io::Result<Option<Hold>> {
         let (consensus, index) = (self.consensus(), entry.index);
-        let (discards, shard) = (consensus.discards(), consensus.shard().0);
+        let (discards, shard) = (consensus.discards(), consensus.shard().number());
         let barrier = discards.barrier();
         if index.max(1) <= barrier {
             discards.set_hold(Some((index, EntryState::Pending)));
@@ -142,7 +142,7 @@ impl Replica {
     /// Applies an entry without the requests at `places`. Nothing depends on the result until its snapshot is durable.
     async fn discard(&self, entry: CommittedEntry, places: Vec<Place>) -> io::Result<()> {
         let (consensus, index) = (self.consensus(), entry.index);
-        let (discards, shard) = (consensus.discards(), consensus.shard().0);
+        let (discards, shard) = (consensus.discards(), consensus.shard().number());
         let (payload, seed) = batch_of(&entry).expect("only a batch has requests");
         let ids =
             Vec::from_iter(places.iter().map(|place| RequestId::new(shard, index, *place, seed).to_string()));
@@ -238,6 +238,6 @@ impl Replica {
     }
 
     fn name_of(&self, index: u64) -> String {
-        entry_name(self.consensus().shard().0, index)
+        entry_name(self.consensus().shard().number(), index)
     }
 }

@@ -305,13 +305,13 @@ impl Inner {
 
     /// Submits a client's pending commands through this shard's log.
     pub(super) fn resubmit(&mut self, run: ParkedPipeline) {
-        run.client.route_to_shard(self.identity.shard().0 as usize);
+        run.client.route_to_shard(self.identity.shard().number() as usize);
         self.outbox.resubmit(run);
     }
 
     /// Handles a change of the slot map.
     pub(super) fn on_slot_map_change(&mut self) {
-        if self.keyspace.slot_map().is_some() || self.identity.shard().0 != 0 {
+        if self.keyspace.slot_map().is_some() || self.identity.shard().number() != 0 {
             self.outbox.set_sharded();
         }
         for (id, payload) in self.keyspace.exclusive().take_displaced() {

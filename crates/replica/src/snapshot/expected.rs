@@ -27,6 +27,11 @@ impl SnapshotStore {
         }
     }
 
+    /// Records that no snapshot has to exist any more, because the shard is closed.
+    pub(crate) fn forget_expected(&self) {
+        self.expected.0.lock().expect("not poisoned").take();
+    }
+
     /// The file that must exist, and its generation.
     pub(crate) fn expected_file(&self) -> Option<(SnapshotFile, u64)> {
         self.expected.get().map(|(_, file, generation)| (file, generation))

@@ -86,7 +86,11 @@ impl Dialer {
         Hello {
             magic: MAGIC,
             version: PROTOCOL_VERSION,
-            cluster: if class == Class::Join { self.identity.cluster() } else { self.identity.bus_cluster() },
+            cluster: if class == Class::Join {
+                self.identity.cluster()
+            } else {
+                self.identity.bus_cluster() ^ self.identity.generation_mask()
+            },
             from: self.identity.node_id(),
             to,
             class,
@@ -136,7 +140,8 @@ impl Dialer {
         self.identity.check(hello.to, &it, is_home).map_err(|refusal| Denied::proven(refusal.why))?;
         self.identity.record_max_level(hello.to, extension);
         let (r, w) = tokio::io::split(stream);
-        let timeline = (hello.class != Class::Join).then(|| self.identity.timeline_guard(hello.cluster));
+        let cluster = hello.cluster ^ self.identity.generation_mask();
+        let timeline = (hello.class != Class::Join).then(|| self.identity.timeline_guard(cluster));
         Ok(Connection {
             reader: MessageReader::new(r, MESSAGE_BYTES_MAX),
             writer: MessageWriter::new(w).guarded_by(timeline),

@@ -48,7 +48,6 @@ pub(crate) mod subscribers;
 use std::io;
 
 use quorate_keyspace::level::OLDEST;
-use quorate_log::ShardId;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::credentials::HelloExtension;
@@ -146,9 +145,9 @@ impl std::fmt::Display for Denied {
 impl std::error::Error for Denied {}
 
 impl Hello {
-    /// The shard that the connection is for.
-    pub(crate) fn shard(&self) -> ShardId {
-        self.extension.map_or(ShardId(0), HelloExtension::shard)
+    /// The number of the shard that the connection is for.
+    pub(crate) fn shard_number(&self) -> u32 {
+        self.extension.map_or(0, HelloExtension::shard_number)
     }
 
     /// The highest cluster version that the caller supports.

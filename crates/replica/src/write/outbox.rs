@@ -360,6 +360,7 @@ fn drives_transaction(name: &[u8]) -> bool {
             | b"\0settled"
             | b"\0void"
             | b"\0divide"
+            | b"\0close"
             | b"\0share"
             | b"\0order"
     )

@@ -39,7 +39,7 @@ pub(super) fn describe_cluster(node: &Node) -> Result<NewRegion, CommandError> {
         () if !node.replica.with_keyspace(|k| k.level().supports_regions) => {
             "cluster version 7: see QUORATE UPGRADE".to_owned()
         }
-        () if node.shards.is_multi_shard() => quorate_cluster::ONE_LOG_BY_RESTORE.to_owned(),
+        () if node.shards.is_multi_shard() => quorate_cluster::NEEDS_ONE_LOG.to_owned(),
         () if node.config.wants_several_logs() => {
             "a cluster with one log: set shard-logs shared and shard-placement everywhere".to_owned()
         }

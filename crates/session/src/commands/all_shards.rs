@@ -246,7 +246,7 @@ fn write_scan_page(node: &Node, reply: &mut Reply<'_>, answers: &[Value]) {
 
 /// Chooses one of the shards' random keys, weighted by each shard's key count.
 fn write_random_key(node: &Node, db: usize, reply: &mut Reply<'_>, answers: &[Value]) {
-    let keys = |(number, _): &(usize, &Value)| node.shards.all()[*number].stats_of(db).keys as u64;
+    let keys = |(number, _): &(usize, &Value)| node.shards.opened()[*number].stats_of(db).keys as u64;
     let found: Vec<_> = answers.iter().enumerate().filter(|(_, key)| !key.is_null()).collect();
     let total: u64 = found.iter().map(keys).sum();
     let mut place = node.random() % total.max(1);

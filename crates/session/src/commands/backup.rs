@@ -106,6 +106,7 @@ async fn request_base(node: &Node, connection: &Connection) -> Result<(), Comman
 
 impl Node {
     /// The cluster ID in the names of backups. Each timeline has its own, and so has each history that backups have found to be new.
+    /// It also changes when logs are closed, so that a chain has only one log of each number (R232).
     #[must_use]
     pub fn backup_chain(&self) -> String {
         let timeline = self.cluster.consensus().identity().backup_cluster();
@@ -113,7 +114,10 @@ impl Node {
             let (of, chain) = str::from_utf8(keyspace.metadata().get(CHAIN)?).ok()?.split_once(':')?;
             (of == timeline).then(|| chain.to_owned())
         });
-        forked.unwrap_or(timeline)
+        let chain = forked.unwrap_or(timeline);
+
+        let mask = quorate_replica::generation_mask(self.replica.with_keyspace(Keyspace::log_generation));
+        u64::from_str_radix(&chain, 16).map_or(chain, |id| format!("{:016x}", id ^ mask))
     }
 
     /// Gives the backups a new cluster ID, unless they have left `chain` already.
@@ -134,7 +138,7 @@ impl Node {
 
     /// [`Replica::own_position`] for a shard, which may not exist in this history.
     pub async fn backup_position(&self, shard: usize, index: u64) -> OwnPosition {
-        let replica = self.shards.opened().get(shard).cloned();
+        let replica = self.shards.running().get(shard).cloned();
         if let Some(replica) = replica {
             return replica.own_position(index).await;
         }
@@ -171,7 +175,7 @@ impl Node {
         index: u64,
         term: u64,
     ) -> std::io::Result<Option<Vec<u8>>> {
-        let Some(replica) = self.shards.opened().get(shard).cloned() else { return Ok(Some(Vec::new())) };
+        let Some(replica) = self.shards.running().get(shard).cloned() else { return Ok(Some(Vec::new())) };
         replica.log_after(index, term).await
     }
 

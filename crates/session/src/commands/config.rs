@@ -3,8 +3,10 @@
 use std::rc::Rc;
 
 use quorate_cluster::config::Scope;
+use quorate_keyspace::Weights;
 use quorate_keyspace::command::Command;
 use quorate_keyspace::{CommandError, Reply};
+use quorate_rebalance::room::{self, LayoutParameters};
 use quorate_replica::Transaction;
 
 use super::{CommandResult, Cx, refused_at_exec};
@@ -25,6 +27,10 @@ pub(super) fn get(cx: &Cx<'_>, args: &[&[u8]], reply: &mut Reply<'_>) -> Command
 }
 
 pub(crate) async fn set(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Vec<u8>>) {
+    // This comes first, because the parameters of the node take effect at once.
+    if let Err(error) = check_layout(&node, &args[2..]).await {
+        return connection.reply(&mut |r| r.error(&error));
+    }
     let changes = match node.config.set_all(&args[2..]) {
         Ok(changes) => changes,
         Err(text) => return connection.reply(&mut |r| r.error(&CommandError::new(text.clone()))),
@@ -48,6 +54,15 @@ pub(crate) async fn set(node: Rc<Node>, connection: Rc<Connection>, args: Vec<Ve
     connection.reply(&mut |r| r.raw(&answer));
 }
 
+/// Checks that the nodes have room for the layout that these arguments set, if they change it.
+async fn check_layout(node: &Node, args: &[Vec<u8>]) -> Result<(), CommandError> {
+    let changes = node.config.check_all(args).map_err(CommandError::new)?;
+    let Some(after) = LayoutParameters::changed_by(&node.config, &changes) else { return Ok(()) };
+    // A change that is invalid anyway gets that error.
+    replicated_command(node, &changes)?;
+    room::check_parameters(&node.gateway, after, &changes, &room::sample_bytes(&node.gateway).await)
+}
+
 /// CONFIG SET within a transaction. A step runs either on all replicas or on this node alone, so it cannot change both cluster-wide and
 /// node parameters.
 pub(crate) fn set_within_transaction(
@@ -68,7 +83,14 @@ pub(crate) fn set_within_transaction(
         Err(text) => return refuse(transaction, text),
     };
     let of_node = changes.iter().filter(|change| change.scope == Scope::Node).count();
-    match replicated_command(&node, &changes) {
+    let with_room = |line| match LayoutParameters::changed_by(&node.config, &changes) {
+        // Nothing can wait for a sample here, so the keys count as evenly distributed.
+        Some(after) => {
+            room::check_parameters(&node.gateway, after, &changes, &Weights::uniform(0)).map(|()| line)
+        }
+        None => Ok(line),
+    };
+    match replicated_command(&node, &changes).and_then(with_room) {
         Err(error) => refuse(transaction, error.text().to_owned()),
         Ok(Some(_)) if of_node > 0 => refuse(transaction, BOTH.to_owned()),
         Ok(Some(line)) => transaction.command(0, &line.iter().map(Vec::as_slice).collect::<Vec<_>>()),

@@ -38,6 +38,12 @@ pub(super) async fn drain(node: &Node, id: NodeId) -> Result<String, CommandErro
         let why = format!("without node {id}, {staying} of {all} voters answer and are not drained");
         return Err(CommandError::new(format!("ERR nothing was changed: {why}, and a majority is needed")));
     }
+    if !cluster.is_drained(id) {
+        cluster
+            .check_drain(id)
+            .map_err(|why| CommandError::new(format!("ERR nothing was changed: {why}")))?;
+    }
+
     Call::write(&node.replica, 0, &[b"\0directory.set", setting.as_bytes(), b""]).answer().await?;
     let relieved = async {
         while !cluster.is_safe_to_stop(id) || node.shards.is_advertised(id) {

@@ -73,7 +73,7 @@ impl OwnKeys {
 
     /// The share of these keys in the figures of a log. In a shared log, the number of keys with a TTL is an estimate.
     pub(super) fn stats(&self, node: &Node, log: usize, db: usize) -> DatabaseStats {
-        let replica = &node.shards.all()[log];
+        let replica = &node.shards.opened()[log];
         let all = replica.stats_of(db);
         if all.keys == 0 || !self.may_be_in(node, log) {
             return DatabaseStats::default();

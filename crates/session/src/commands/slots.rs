@@ -25,8 +25,9 @@ const SLOTS_USAGE: CommandError = CommandError::fixed(
 const LOGS_ARE_CHANGING: CommandError = CommandError::fixed(
     "ERR the logs are being merged or split: to go back, set shard-logs or shard-placement to its earlier value",
 );
-const REBALANCE_USAGE: CommandError =
-    CommandError::fixed("ERR usage: QUORATE REBALANCE [PLAN] [BY SLOTS|BYTES|LOAD] | STATUS | CANCEL");
+const REBALANCE_USAGE: CommandError = CommandError::fixed(
+    "ERR usage: QUORATE REBALANCE [PLAN] [BY SLOTS|BYTES|LOAD] | STATUS | CANCEL | CLOSE-LOGS",
+);
 
 /// A function that writes the reply, or an error.
 type Outcome = Result<Box<dyn Fn(&mut Reply<'_>)>, CommandError>;
@@ -51,6 +52,7 @@ pub(super) async fn execute(Task { command, node, connection, args }: Task, subj
         (Subject::Rebalance, ["status"]) => status(&node).await,
         (Subject::Rebalance, ["cancel"]) if moves_between_logs(&node) => Err(LOGS_ARE_CHANGING),
         (Subject::Rebalance, ["cancel"]) => amend(&node, cancel).await,
+        (Subject::Rebalance, ["close-logs"]) => close_logs(&node).await,
         (Subject::Rebalance, ["plan", by @ ..]) => rebalance(&node, by, true).await,
         (Subject::Rebalance, by) => rebalance(&node, by, false).await,
         (_, [] | [_]) => hot(&node, args.get(2), subject == Subject::HotKeys).await,
@@ -203,6 +205,11 @@ async fn rebalance(node: &Rc<Node>, by: &[&str], only_plans: bool) -> Outcome {
         ))
     })
     .await
+}
+
+async fn close_logs(node: &Node) -> Outcome {
+    let count = quorate_rebalance::close_logs(&node.gateway).await?;
+    Ok(Box::new(move |reply| reply.count(count)))
 }
 
 async fn status(node: &Node) -> Outcome {

@@ -82,6 +82,14 @@ async fn pass_all(node: &Node, time_ms: u64) -> Result<&[Replica], CommandError>
     loop {
         let logs = node.shards.all();
         try_join_all(logs.iter().map(|log| pass(node, log, time_ms))).await?;
+        if let Some(closed_ms) =
+            node.replica.with_keyspace(Keyspace::logs_closed_at_ms).filter(|ms| time_ms < *ms)
+        {
+            // The closed logs may have had keys at that moment (R181).
+            return Err(CommandError::new(format!(
+                "TOOOLD the history of this node begins at {closed_ms}, when logs were closed"
+            )));
+        }
         if logs.len() == node.shards.all().len() {
             return Ok(logs);
         }

@@ -21,7 +21,7 @@ pub(crate) async fn run(node: Rc<Node>) {
             let node = node.clone();
             spawn_local(replica.clone().compare_contents(move || ComparisonPace {
                 interval: node.config.scrub_compare_interval(),
-                rate: node.config.scrub_rate() / node.shards.opened().len() as u64,
+                rate: node.config.scrub_rate() / node.shards.running().len() as u64,
             }));
             running += 1;
         }

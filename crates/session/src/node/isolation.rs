@@ -110,7 +110,10 @@ impl Node {
         }
         // A client that has no other address returns at once, and must not do so in a tight loop.
         let is_overdue = self.is_isolated() && c.since.elapsed() >= self.config.write_timeout();
-        let log = if awaits_pushes(c) { 0 } else { c.in_flight.shard.get() };
+        // The log of its last command may be closed by now.
+        let log = Some(c.in_flight.shard.get())
+            .filter(|log| *log < self.shards.all().len() && !awaits_pushes(c))
+            .unwrap_or(0);
         if !self.lacks_quorum(log) {
             return;
         }

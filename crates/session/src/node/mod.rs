@@ -465,7 +465,7 @@ impl Node {
     /// Without a quorum there is no leader (R199).
     pub(crate) fn view_of_shard(&self, shard: usize, is_tls: bool) -> RaftView {
         let mut view =
-            if shard == 0 { self.cluster.view() } else { self.shards.all()[shard].consensus().view() };
+            if shard == 0 { self.cluster.view() } else { self.shards.opened()[shard].consensus().view() };
         let is_hidden = |id: &NodeId| view.is_witness(*id) || self.is_in_distant_standby(&view, *id);
         let hidden: Vec<NodeId> = view.members.keys().copied().filter(is_hidden).collect();
         for id in hidden.iter().filter(|_| !self.is_witness) {
@@ -739,7 +739,8 @@ impl Node {
     pub(crate) fn written_by(&self, connection: &Connection) -> Vec<u64> {
         match (connection.position.written.get(), self.shards.all()) {
             (0, _) => vec![0],
-            (written, [_]) => vec![written],
+            // After a close, `written` may be an index of a closed log.
+            (written, [_]) if self.shards.opened().len() == 1 => vec![written],
             (_, all) => all.iter().map(|shard| shard.with_keyspace(|k| k.index())).collect(),
         }
     }

@@ -39,19 +39,20 @@ pub(crate) async fn run(node: Rc<Node>) {
         if failure.is_some() {
             continue;
         }
-        for shard in 0..node.shards.opened().len() {
-            let replica = node.shards.opened()[shard].clone();
+        for replica in node.shards.running() {
             let damaged =
                 if verifies { replica.scrub_snapshot(rate).await } else { replica.missing_snapshot().await };
             if let Some(damaged) = damaged {
-                replace(&node, &damaged, || &replica).await;
+                replace(&node, &damaged, || replica).await;
             }
         }
         let damaged = if verifies { node.replica.scrub_log(rate).await } else { None };
         if let Some(damaged) = damaged.or(node.replica.missing_segment().await) {
             let oldest = || node.replica.consensus().log().stats().held_by;
             let holder = || {
-                oldest().and_then(|shard| node.shards.opened().get(shard.0 as usize)).unwrap_or(&node.replica)
+                oldest()
+                    .and_then(|shard| node.shards.running().get(shard.number() as usize))
+                    .unwrap_or(&node.replica)
             };
             replace(&node, &damaged, holder).await;
         }

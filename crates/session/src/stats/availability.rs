@@ -116,7 +116,7 @@ async fn forget_old(node: &Node, now_ms: u64) {
 impl Node {
     /// The shortest gap between successful reads that counts as an outage.
     fn shortest_outage(&self) -> Duration {
-        let usual = self.shards.opened().iter().map(|log| log.read_gap_max()).max().unwrap_or_default();
+        let usual = self.shards.running().iter().map(|log| log.read_gap_max()).max().unwrap_or_default();
         usual + LATENESS_MAX.max(self.config.election_timeout_min() / 3)
     }
 

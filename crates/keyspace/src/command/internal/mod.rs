@@ -1,6 +1,7 @@
 //! Internal commands, which only Quorate itself writes to the log: bootstrap, replicated settings, unblocking, change data capture, jobs
 //! and eviction.
 
+pub(crate) mod close_logs;
 pub(crate) mod participant;
 pub(crate) mod rewrite;
 pub(crate) mod shared_locks;

@@ -48,7 +48,9 @@ pub(crate) fn commit_order(mut steps: &[u8]) -> Vec<TxnId> {
 pub(crate) fn prepare(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (tid, payload) = (tid(ctx)?, ctx.arg(2));
     let keyspace = &mut *ctx.keyspace;
-    let keys = keyspace.fingerprints(payload).filter(|_| keyspace.grants_shared_locks());
+    let keys = keyspace
+        .fingerprints(payload)
+        .filter(|_| keyspace.grants_shared_locks() && !keyspace.refuses_locks());
     let Some(keys) = keys.filter(|_| keyspace.txn_locks.has_room() && !keyspace.is_decided(tid)) else {
         reply.simple("UNFIT");
         return Ok(());

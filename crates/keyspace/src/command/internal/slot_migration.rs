@@ -17,7 +17,7 @@ use crate::state::change_capture::{self, Capture};
 use crate::state::contents::{put_whole, take_whole};
 use crate::state::keyspace::Keyspace;
 use crate::state::once_sessions::SessionUpdate;
-use crate::state::settings::{ARRIVED, SHARD, is_common};
+use crate::state::settings::{ARRIVED, SHARD, is_inherited};
 use crate::state::slot_map::moves::MigrationLeg;
 use crate::state::slot_map::plan::{PLAN_SETTING, RebalancePlan};
 use crate::state::slot_map::{INITIAL_VOTERS_PREFIX, SHARDS_MAX, SLOT_MAP_SETTING, SlotMap};
@@ -82,7 +82,7 @@ impl Keyspace {
         let (mut steps, number) = (Vec::new(), (slot_map.count() - 1).to_string());
         let mut line: Vec<&[u8]> = vec![b"\0bootstrap", &self.meta.hash_key, &self.meta.cluster_id];
         line.extend([SHARD.as_bytes(), number.as_bytes()]);
-        let common = self.meta.metadata.iter().filter(|(name, _)| is_common(name.as_bytes()));
+        let common = self.meta.metadata.iter().filter(|(name, _)| is_inherited(name));
         let (captures, settings): (Vec<_>, Vec<_>) =
             common.partition(|(name, _)| name.starts_with(change_capture::PREFIX));
         line.extend(settings.into_iter().flat_map(|(name, value)| [name.as_bytes(), value]));

@@ -63,7 +63,7 @@ pub(crate) fn prepare(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome 
     let keyspace = &mut *ctx.keyspace;
     reply.simple(if keyspace.is_decided(tid) {
         "BARRED"
-    } else if !part.keys.iter().all(|key| keyspace.owns(key)) {
+    } else if keyspace.refuses_locks() || !part.keys.iter().all(|key| keyspace.owns(key)) {
         "REFUSED"
     } else if is_broken {
         // The transaction will not be retried, so drop its priority reservation.

@@ -120,6 +120,8 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Says what has become of the command of a job."),
     internal("\0region", -2, 7, Effects::VALUE, internal::region)
         .summary("Changes the state of an active-active region."),
+    internal("\0close", 1, 9, Effects::VALUE, internal::close_logs::close_logs)
+        .summary("Closes the logs that a merge has emptied."),
     internal("\0indexes", 2, 8, Effects::VALUE, search_indexes::install)
         .summary("Gives a shard the definitions of the search indexes."),
     read(GENERIC, "\0extract", -4, flags!(READONLY INTERNAL), Cost::REPLY, migrate::extract)

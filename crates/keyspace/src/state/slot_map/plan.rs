@@ -123,6 +123,12 @@ impl Weights {
         others.ruled.iter().for_each(|(shard, weight)| self.add(0, Some(*shard), scaled(weight)));
     }
 
+    /// The weight of a slot, without the keys that range rules assign.
+    #[must_use]
+    pub fn of_slot(&self, slot: u16) -> u64 {
+        self.slots[usize::from(slot)]
+    }
+
     /// The sum of all weights.
     #[must_use]
     pub fn total(&self) -> u64 {

@@ -37,6 +37,14 @@ impl RecoveringShards {
         self.known.is_empty() && !self.may_lack_shards
     }
 
+    /// Records that the shards before `generation` are closed, and will never recover. Returns whether that makes the log trusted.
+    #[must_use]
+    pub(super) fn remove_closed(&mut self, generation: u32) -> bool {
+        let was_waiting = !self.known.is_empty();
+        self.known.retain(|shard| shard.is_in(generation));
+        was_waiting && self.known.is_empty() && !self.may_lack_shards
+    }
+
     /// Records that every shard of the node's earlier runs is open. Returns whether that makes the log trusted.
     #[must_use]
     pub(super) fn mark_complete(&mut self) -> bool {
@@ -91,6 +99,18 @@ mod tests {
         recovering.insert(ShardId(1));
         assert!(!recovering.mark_complete());
         assert!(recovering.remove(ShardId(1)));
+    }
+
+    #[test]
+    fn closed_shards_do_not_keep_the_log_suspect() {
+        let mut recovering = RecoveringShards::of_suspect_log(vec![ShardId(0), ShardId(1)]);
+        assert!(!recovering.mark_complete());
+        assert!(!recovering.remove(ShardId(0)));
+        assert!(recovering.remove_closed(1));
+
+        let mut recovering = RecoveringShards::of_suspect_log(vec![ShardId(0), ShardId(1)]);
+        assert!(!recovering.mark_complete());
+        assert!(!recovering.remove_closed(1), "shard 0 still recovers");
     }
 
     #[test]

@@ -264,7 +264,7 @@ impl History {
         let own = self.quorum();
         let other_stops = self.knows_run_missing_in(other) && older_copy_yields_to(other.quorum, true, own);
         if !other_stops && yields_to(own, other.quorum, index) {
-            self.stop(Cause::OtherHistory { shard: self.summary.shard.0, index }, other);
+            self.stop(Cause::OtherHistory { shard: self.summary.shard.number(), index }, other);
         } else {
             self.identity.note_open_conflict(other.node);
         }

@@ -144,7 +144,7 @@ impl SeenEntries {
             identity.store_loss(&format!(
                 "shard {} has lost acknowledged writes up to entry {index}: its nodes were restored from older copies, or lost \
                  power under everysec",
-                self.consensus.shard().0
+                self.consensus.shard().number()
             ));
         }
         Some(())

@@ -51,7 +51,7 @@ impl Uncompared {
         }
         Some(Self(format!(
             "another node could not confirm the history of log {} up to entry {index}",
-            shard.0
+            shard.number()
         )))
     }
 

@@ -30,7 +30,7 @@ use quorate_env::calendar::{stamp, utc};
 use quorate_env::{Completion, Env};
 use quorate_keyspace::Keyspace;
 use quorate_keyspace::batch::BatchReader;
-use quorate_log::{Entry, Log, Options, ShardId};
+use quorate_log::{Entry, Log, Options};
 
 use super::data_directory::{shard_count, snapshots_of};
 use crate::backup;
@@ -301,9 +301,19 @@ fn replay_archive(
 
 /// Checks that the data directory can be rolled back to `point`, or already was by an interrupted attempt.
 pub(crate) fn check_rollback(env: &Env, dir: &Path, log: &Log, point: RecoveryPoint) -> io::Result<()> {
-    let shard = ShardId(point.shard as u32);
-    if shard.0 >= shard_count(log) {
+    if point.shard >= shard_count(log) as usize {
         return refused(format!("this data directory has no shard {}", point.shard));
+    }
+    let shard = log.shard_id(point.shard as u32);
+    // An earlier state would lack the keys of the closed logs.
+    if point.shard == 0 && log.generation() > 0 {
+        let earliest = Replay::of_log(env, dir, log, shard)?.keyspace().index() + 1;
+        if point.entry < earliest {
+            return refused(format!(
+                "this data directory cannot be rolled back to before entry {}: its history begins at entry {earliest}. Use a backup",
+                point.entry
+            ));
+        }
     }
     let state = log.state(shard);
     let (purged, last) =
@@ -338,7 +348,7 @@ pub(crate) fn check_start_after_rollback(
 ) -> io::Result<()> {
     check_rollback(env, dir, log, point)?;
 
-    let shard = ShardId(point.shard as u32);
+    let shard = log.shard_id(point.shard as u32);
     let snapshots = snapshots_of(env, dir, log, shard)?.all()?;
     let keeps_snapshot =
         snapshots.iter().any(|(meta, _)| meta.last_log_id.is_some_and(|id| id.index < point.entry));
@@ -362,7 +372,7 @@ fn command_offset(payload: &[u8], command: usize) -> Option<usize> {
 
 /// Truncates the log before `point`, which must have been checked, and removes the snapshots that cover it.
 pub(crate) async fn roll_back(env: &Env, dir: &Path, log: &Log, point: RecoveryPoint) -> io::Result<()> {
-    let shard = ShardId(point.shard as u32);
+    let shard = log.shard_id(point.shard as u32);
     let snapshots = snapshots_of(env, dir, log, shard)?;
     let Some(entry) = log.read(shard, point.entry..point.entry + 1, READ_BYTES)?.pop() else {
         return Ok(());

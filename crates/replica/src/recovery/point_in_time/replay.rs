@@ -97,10 +97,22 @@ impl Replay {
                 keyspace = oldest.or_else(|error| loaded.find_map(Result::ok).ok_or(error))?;
             }
         }
-        Ok(Self::from_base(
-            Base { keyspace, horizon: u64::MAX, tail: VecDeque::new() },
-            Source::Log(log.clone(), shard),
-        ))
+        let base = Base { keyspace, horizon: u64::MAX, tail: VecDeque::new() };
+        let replay = Self::from_base(base, Source::Log(log.clone(), shard));
+        if shard == ShardId(0) { replay.skip_to_generation(log.generation()) } else { Ok(replay) }
+    }
+
+    /// Replays log 0 until it has closed the logs before `generation`. Its earlier states are incomplete without those logs (R232).
+    pub(super) fn skip_to_generation(mut self, generation: u32) -> io::Result<Self> {
+        while self.keyspace.log_generation() < generation {
+            if self.next(&mut NoHost)?.is_none() {
+                let text = "log 0 ends before the entry that has closed the other logs, so it may lack their keys. Use the data \
+                            directory of another node, or a backup";
+                return Err(io::Error::new(io::ErrorKind::InvalidData, text));
+            }
+            self.base_ms = self.keyspace.time_ms();
+        }
+        Ok(self)
     }
 
     /// Starts from a base backup.

@@ -19,7 +19,7 @@ use quorate_env::Env;
 use quorate_env::calendar::utc;
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::{DATABASES_DEFAULT, Keyspace, MergeError, NoHost, TxnId, TxnRecord};
-use quorate_log::{Log, ShardId};
+use quorate_log::Log;
 
 use super::archived_log::ArchivedLog;
 use super::outline::NewScratchFile;
@@ -78,7 +78,7 @@ impl ClusterReplay {
         Self::open(
             count,
             count,
-            Rc::new(move |shard| Replay::of_log(&env, &dir, &log, ShardId(shard as u32))),
+            Rc::new(move |shard| Replay::of_log(&env, &dir, &log, log.shard_id(shard as u32))),
             outlining,
         )
     }
@@ -392,7 +392,14 @@ impl ClusterReplay {
         target: RecoveryTarget,
         visit: &mut dyn FnMut(&mut Keyspace) -> io::Result<()>,
     ) -> io::Result<Keyspace> {
-        let mut visited = |mut state: Keyspace| visit(&mut state).map(|()| state);
+        // Log 0 comes first. If it has closed the other logs, it has all keys, and they may have old copies.
+        let mut generation = None;
+        let mut visited = |mut state: Keyspace| {
+            if state.log_generation() >= *generation.get_or_insert(state.log_generation()) {
+                visit(&mut state)?;
+            }
+            io::Result::Ok(state)
+        };
         let mut states: Vec<_> = if let Some(reopen) = self.reopen.take() {
             let commits = self.real_commits(&reopen, target)?;
             let resolved = |shard| {

@@ -85,7 +85,7 @@ fn check_one_history(shard: ShardId, copies: &[StoredCopy]) -> io::Result<()> {
                 "{} and {} have different histories of shard {}: give only directories from before a volume restore, or only later ones",
                 other.dir.display(),
                 one.dir.display(),
-                shard.0
+                shard.number()
             ));
         }
     }
@@ -96,6 +96,7 @@ impl StoredCopies {
     /// Inspects the locked data directories of stopped nodes. Those of witnesses are skipped. Blocks, and changes nothing.
     pub fn find(env: &Env, dirs: &[PathBuf]) -> io::Result<Self> {
         let (mut shards, mut cluster) = (Vec::<Vec<StoredCopy>>::new(), None);
+        let mut logs = Vec::new();
         for dir in dirs {
             let Some(identity) = Identity::stored_in(env, dir)?.filter(|identity| !identity.witness) else {
                 continue;
@@ -106,15 +107,21 @@ impl StoredCopies {
                     dir.display()
                 ));
             }
-            let log = open_log_read_only(env, dir)?;
-            shards.resize_with(shards.len().max(shard_count(&log) as usize), Vec::new);
-            for shard in 0..shard_count(&log) {
-                let copy = |last| StoredCopy { dir: dir.clone(), last, log: log.clone() };
-                shards[shard as usize].extend(last_entry(env, dir, &log, ShardId(shard))?.map(copy));
+            logs.push((dir, open_log_read_only(env, dir)?));
+        }
+
+        // A node that has missed a close has copies of logs that no longer exist.
+        let generation = logs.iter().map(|(_, log)| log.generation()).max().unwrap_or(0);
+        for (dir, log) in &logs {
+            let count = if log.generation() == generation { shard_count(log) } else { 1 };
+            shards.resize_with(shards.len().max(count as usize), Vec::new);
+            for shard in 0..count {
+                let copy = |last| StoredCopy { dir: (*dir).clone(), last, log: log.clone() };
+                shards[shard as usize].extend(last_entry(env, dir, log, log.shard_id(shard))?.map(copy));
             }
         }
         for (shard, copies) in (0..).zip(&shards) {
-            check_one_history(ShardId(shard), copies)?;
+            check_one_history(ShardId::new(generation, shard), copies)?;
         }
         shards.iter_mut().for_each(|copies| copies.sort_by_key(|copy| std::cmp::Reverse(copy.last)));
         Ok(Self(shards))
@@ -136,8 +143,12 @@ impl StoredCopies {
             return refused("none of the directories has data of shard 0".to_owned());
         }
         let (env, copies) = (env.clone(), self.0.clone());
+        let generation = copies.iter().flatten().map(|copy| copy.log.generation()).max().unwrap_or(0);
         let open = move |shard: usize| match copies[shard].first() {
-            Some(StoredCopy { dir, log, .. }) => Replay::of_log(&env, dir, log, ShardId(shard as u32)),
+            Some(StoredCopy { dir, log, .. }) if shard == 0 => {
+                Replay::of_log(&env, dir, log, ShardId(0))?.skip_to_generation(generation)
+            }
+            Some(StoredCopy { dir, log, .. }) => Replay::of_log(&env, dir, log, log.shard_id(shard as u32)),
             None => Ok(Replay::from_base(Base::of(Keyspace::new(1)), Source::Ended)),
         };
         let mut shards = ClusterReplay::open(self.0.len(), self.0.len(), Rc::new(open), outlining)?;

@@ -63,7 +63,8 @@ impl Client {
         let (disk, dir) = (&*self.dialer.env.disk, self.dialer.identity.dir().join("log"));
         // An unreadable segment must not prevent its repair. The terms are still compared.
         let salvaged = salvage_all(disk, &dir).unwrap_or_default();
-        let checks = stored_commits(disk, &dir)?.into_iter().map(|(shard, committed)| {
+        let commits = stored_commits(disk, &dir)?.into_iter();
+        let checks = commits.filter(|(shard, _)| shard.is_in(log.generation())).map(|(shard, committed)| {
             let entries = salvaged.get(&shard).map_or(&[][..], Vec::as_slice);
             self.check_history(log, shard, Some(Damaged { committed, entries }))
         });
@@ -127,7 +128,7 @@ impl Client {
             let behind_damage = first_collision(&salvaged, &other).or(first_term_conflict(&salvaged, &other));
 
             if let Some(index) = in_log.or(behind_damage) {
-                let cause = Cause::OtherHistory { shard: shard.0, index };
+                let cause = Cause::OtherHistory { shard: shard.number(), index };
                 let addresses = vec![peer.clone()];
                 return Err(identity.store_contradiction(Contradiction { cause, common: None, addresses }));
             }

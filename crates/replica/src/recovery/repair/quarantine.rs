@@ -37,7 +37,7 @@ pub(super) fn keep_diverged(
     shard: ShardId,
     index: u64,
 ) -> io::Result<()> {
-    let suffix = format!("-shard-{}.diverged", shard.0);
+    let suffix = format!("-shard-{}.diverged", shard.number());
     let to = data_dir.join(QUARANTINE_DIR).join(format!("entry-{index}{suffix}"));
     // After an interrupted repair, the newest snapshot may already be the majority's.
     if disk.len(&to)?.is_some() {

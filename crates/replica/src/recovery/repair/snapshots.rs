@@ -20,10 +20,11 @@ use crate::snapshot::{DIVERGED_FILE, Reader, SnapshotFile, SnapshotStore};
 use crate::transport::repair::{Download, RepairRequest};
 use crate::types::{SnapshotMeta, term_of};
 
-/// The shards that have a log or snapshots in a data directory.
+/// The shards that have a log or snapshots in a data directory, except closed ones.
 pub(super) fn shards(env: &Env, dir: &Path, log: &Log) -> io::Result<BTreeSet<ShardId>> {
     let numbers = env.disk.list(&dir.join("shards"))?.into_iter().filter_map(|name| name.parse().ok());
-    Ok(numbers.chain([0]).map(ShardId).chain(log.shards()).collect())
+    let with_files = numbers.chain([0]).map(ShardId).filter(|shard| shard.is_in(log.generation()));
+    Ok(with_files.chain(log.shards()).collect())
 }
 
 /// Why a snapshot file cannot be used, if it is damaged. A file of another version is an error.
@@ -114,7 +115,10 @@ impl Repair {
             || format!("{} has no snapshot that covers entry {needed}", snapshot_dir(&dir, shard).display());
         let why = match diverged {
             Some(index) => {
-                format!("the digest of shard {} at entry {index} differed from the majority's", shard.0)
+                format!(
+                    "the digest of shard {} at entry {index} differed from the majority's",
+                    shard.number()
+                )
             }
             None => damaged.first().map_or_else(missing, |(_, why)| why.clone()),
         };

@@ -463,7 +463,7 @@ impl Inner {
             && tracer.wants(&header, &clients)
         {
             (tracer.report)(BatchTrace {
-                shard: self.identity.shard().0,
+                shard: self.identity.shard().number(),
                 origin: (header.gateway_node, header.gateway_start, header.gateway_epoch, header.gateway_seq),
                 entry: (entry.index, entry.term),
                 submitted: host.batch.as_ref().map(Batch::times),

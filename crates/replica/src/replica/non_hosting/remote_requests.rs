@@ -106,9 +106,10 @@ impl Replica {
         {
             Ok(Some(outcome)) => outcome.map_err(io::Error::other),
             Ok(None) => Err(io::Error::other(LEADER_CHANGED)),
-            Err(_) => {
-                Err(io::Error::other(format!("no leader of shard {} answers", self.consensus().shard().0)))
-            }
+            Err(_) => Err(io::Error::other(format!(
+                "no leader of shard {} answers",
+                self.consensus().shard().number()
+            ))),
         }
     }
 
