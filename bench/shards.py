@@ -91,6 +91,20 @@ def pipelines(args: argparse.Namespace) -> None:
             row(f"`{name}`", *kind, *against(figures, found[1, "either", "all"]))
 
 
+def leaders(args: argparse.Namespace) -> None:
+    """Each node leads one log, so a cluster client sends each connection the keys of one log."""
+    clusters = {logs: Cluster(args, 3, logs) for logs in (1, 3)}
+    for cluster in clusters.values():
+        cluster.fill()
+    table(f"Pipelines of {PIPELINE} random keys, {CLIENTS} cluster clients:", ["command", "logs"], ["commands/s", *TIMES])
+    for name in ("SET", "GET"):
+        groups = {logs: Group(CLIENTS, cluster.pipelines(name, PIPELINE, to_leaders=True)) for logs, cluster in clusters.items()}
+        found = in_turn(args.rounds, {logs: partial(drive, args.seconds, group) for logs, group in groups.items()})
+        found = {logs: [rate * PIPELINE, *times] for logs, (rate, *times) in found.items()}
+        for logs, figures in found.items():
+            row(f"`{name}`", logs, *against(figures, found[1]))
+
+
 def held(args: argparse.Namespace) -> None:
     cluster = Cluster(args, 3, 2)
     cluster.fill()
@@ -141,7 +155,7 @@ def idle(args: argparse.Namespace) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--idle-shards", type=int, default=100)
-    parts = {"shared": shared, "transactions": transactions, "pipelines": pipelines, "held": held, "idle": idle}
+    parts = {"shared": shared, "transactions": transactions, "pipelines": pipelines, "leaders": leaders, "held": held, "idle": idle}
     run_parts(parser, parts, ",".join(parts), 1.5)
 
 
