@@ -1,9 +1,10 @@
 #!/usr/bin/env python3
 """What several shards (`--shards`) cost: three nodes with one core each. Medians, and their ratios within this run, as Markdown.
 
-    shared        4 shards in one log (the default) against 1 shard; the next three parts have a log for each shard
+    shared        4 shards in one log (the default) against 1 shard; the next four parts have a log for each shard
     transactions  one over two shards against one within a shard
     pipelines     16 random keys at once, with 1 and 4 shards, from plain clients and from cluster clients
+    leaders       cluster clients on 3 shards, one for each node, against one log
     held          what others wait while transactions hold keys
     idle          CPU time and packets of 1 and of 100 shards that nobody asks anything (needs `ss`)
 
@@ -11,11 +12,12 @@ Needs a release build, and about three minutes. For one node with several cores 
 """
 
 import argparse
+import itertools
 import random
 import re
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from generator import Load, fill, request
@@ -91,18 +93,31 @@ def pipelines(args: argparse.Namespace) -> None:
             row(f"`{name}`", *kind, *against(figures, found[1, "either", "all"]))
 
 
+def whole_pipelines(cluster: Cluster, name: str) -> list[Request]:
+    """Pipelines whose keys are all in one shard, as from a client that fills a pipeline for each node."""
+    more, lines = ([VALUE], 1) if name == "SET" else ([], 2)
+    requests = []
+    for shard in random.choices(range(len(cluster.keys)), k=REQUESTS):
+        commands = b"".join(encode(name, key, *more) for key in random.choices(cluster.keys[shard], k=PIPELINE))
+        requests.append(Request({cluster.leaders[shard]: commands}, PIPELINE * lines))
+    return requests
+
+
 def leaders(args: argparse.Namespace) -> None:
-    """Each node leads one log, so a cluster client sends each connection the keys of one log."""
-    clusters = {logs: Cluster(args, 3, logs) for logs in (1, 3)}
+    """Each node serves one shard, so a cluster client sends each connection the keys of one log."""
+    clusters = {(shards, logs): Cluster(args, 3, shards, logs=logs) for shards, logs in ((1, "shared"), (3, "shared"), (3, "separate"))}
     for cluster in clusters.values():
         cluster.fill()
-    table(f"Pipelines of {PIPELINE} random keys, {CLIENTS} cluster clients:", ["command", "logs"], ["commands/s", *TIMES])
-    for name in ("SET", "GET"):
-        groups = {logs: Group(CLIENTS, cluster.pipelines(name, PIPELINE, to_leaders=True)) for logs, cluster in clusters.items()}
-        found = in_turn(args.rounds, {logs: partial(drive, args.seconds, group) for logs, group in groups.items()})
-        found = {logs: [rate * PIPELINE, *times] for logs, (rate, *times) in found.items()}
-        for logs, figures in found.items():
-            row(f"`{name}`", logs, *against(figures, found[1]))
+    loads: dict[str, Callable[[Cluster, str], list[Request]]] = {
+        "for each node": whole_pipelines,
+        "divided among the nodes": lambda cluster, name: cluster.pipelines(name, PIPELINE, to_leaders=True),
+    }
+    table(f"{CLIENTS} cluster clients:", ["command", f"{PIPELINE} keys", "shards", "logs"], ["commands/s", *TIMES])
+    for name, (how, load) in itertools.product(("SET", "GET"), loads.items()):
+        found = in_turn(args.rounds, {kind: partial(drive, args.seconds, Group(CLIENTS, load(cluster, name))) for kind, cluster in clusters.items()})
+        found = {kind: [rate * PIPELINE, *times] for kind, (rate, *times) in found.items()}
+        for kind, figures in found.items():
+            row(f"`{name}`", how, *kind, *against(figures, found[1, "shared"]))
 
 
 def held(args: argparse.Namespace) -> None:

@@ -118,8 +118,8 @@ pub(crate) struct State {
     /// A transaction in flight may change connection state, such as the selected database.
     selects: bool,
     was_authenticated: bool,
-    /// Set by each command that is not [simple](fast_path), or needs another log than the last one.
-    pub(crate) has_seen_other: Cell<bool>,
+    /// Set by each command that is not [simple](fast_path).
+    pub(crate) has_seen_other: bool,
     /// The traffic of inline reads since the session last yielded for them.
     inline_bytes: Cell<usize>,
     /// The command being dispatched. A refusal counts in its statistics.
@@ -149,7 +149,7 @@ impl State {
             refuses_since: None,
             selects: false,
             was_authenticated,
-            has_seen_other: Cell::new(false),
+            has_seen_other: false,
             inline_bytes: Cell::new(0),
             dispatching: None,
             current: None,
@@ -228,9 +228,7 @@ impl State {
             }
             Err(error) => return self.refuse(&command::modules::absent_feature(args[0]).unwrap_or(error)),
         };
-        if fast_path::Kind::of(command).is_none() || self.node.shards.is_multi_shard() {
-            self.has_seen_other.set(true);
-        }
+        self.has_seen_other |= fast_path::Kind::of(command).is_none();
         if let Some(refused) = self.check_client(command, args) {
             return refused;
         }

@@ -211,7 +211,8 @@ impl Session {
                 window = connection.in_flight.next_window();
                 // A pipeline has been answered.
                 if std::mem::replace(&mut commands_seen, connection.traffic.commands.get()) != commands_seen {
-                    streak = if state.has_seen_other.take() { 0 } else { streak.wrapping_add(1) };
+                    streak =
+                        if std::mem::take(&mut state.has_seen_other) { 0 } else { streak.wrapping_add(1) };
                     if let Some(destination) = offload::destination(state, decoder, streak) {
                         return Ok(Some(destination));
                     }

@@ -815,7 +815,8 @@ impl SimCluster {
 
     fn config_of(&self, n: usize, own: &[(&str, &str)]) -> Config {
         let zone = self.settings.zones.iter().cycle().nth(n - 1).map(|zone| ("zone", *zone));
-        let is_reader = n + self.settings.readers > self.size();
+        // The nodes of other active-active regions have higher numbers.
+        let is_reader = n <= self.size() && n + self.settings.readers > self.size();
         let role =
             self.is_witness(n).then_some(("role", "witness")).or(is_reader.then_some(("role", "reader")));
         let region =

@@ -111,6 +111,7 @@ types:
   enable-debug-command: yes-no
   enable-module-command: yes-no
   enable-protected-configs: yes-no
+  fetch-value-max: other
   follower-log-max: other
   hash-max-listpack-entries: other
   hash-max-listpack-value: other

@@ -207,7 +207,7 @@ const SUBJECTS: &[(&str, Members)] = &[
     (
         "Sharding and cores",
         Members::Named(
-            "shards shard-logs shard-placement shard-groups cores move-* balance-after pipeline-order cluster-enabled redirect",
+            "shards shard-logs shard-placement shard-groups cores move-* fetch-value-max balance-after pipeline-order cluster-enabled redirect",
         ),
     ),
     ("Regions", Members::Named("region*")),

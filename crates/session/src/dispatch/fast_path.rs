@@ -3,7 +3,7 @@
 //! A *simple* command reads or writes keys, and needs no check other than the ACL. The state of the node and the connection is then
 //! checked once per run, and not once per command. Parsing a run needs only [`Rules`], so an I/O thread can do it.
 //!
-//! With several logs, a run belongs to one of them. A pipeline over several logs is left whole, to be [gathered](super::pipeline).
+//! With several logs, a run belongs to one of them. A pipeline that has other commands too is left whole, to be [gathered](super::pipeline).
 //!
 //! The fast path produces no errors. It leaves every other case in the input, for [`State::dispatch`].
 
@@ -65,14 +65,13 @@ pub(crate) struct Rules {
     routes: Option<Arc<Routes>>,
     placement: Option<Arc<Placement>>,
     /// The assignment of keys to logs, if there are several.
-    pub(crate) logs: Option<Arc<SlotMap>>,
+    logs: Option<Arc<SlotMap>>,
 }
 
 impl Rules {
     /// Whether a run that was parsed under `self` is permitted under `newer`. An outdated route only costs a network hop.
     pub(crate) fn is_valid_under(&self, newer: &Self) -> bool {
         self.users.as_ref().map(Arc::as_ptr) == newer.users.as_ref().map(Arc::as_ptr)
-            && self.logs.as_ref().map(Arc::as_ptr) == newer.logs.as_ref().map(Arc::as_ptr)
             && self.placement.as_ref().map(Arc::as_ptr) == newer.placement.as_ref().map(Arc::as_ptr)
     }
 
@@ -97,7 +96,7 @@ pub(crate) struct Run {
     pub(crate) kind: Option<Kind>,
     pub(crate) count: usize,
     /// The log of its keys.
-    pub(crate) log: usize,
+    log: usize,
     /// The length of the requests.
     pub(crate) bytes: usize,
     /// Whether nothing follows, except the start of a request.
@@ -143,18 +142,18 @@ impl Run {
             let length = match split(&input[self.bytes..], &mut args) {
                 Split::Request(length) => length,
                 Split::Incomplete => return self.needs_input = true,
-                Split::Unusual => return,
+                Split::Unusual => return self.end_before_other(rules),
             };
-            let Some(command) = command::lookup(args[0]) else { return };
-            let Some(kind) = Kind::of(command) else { return };
+            let Some(command) = command::lookup(args[0]) else { return self.end_before_other(rules) };
+            let Some(kind) = Kind::of(command) else { return self.end_before_other(rules) };
             let in_flight = window.pending + self.count;
             if !rules.allows(command, &args) {
-                return;
+                return self.end_before_other(rules);
             }
             if let Some(logs) = rules.logs.as_ref().filter(|_| kind != Kind::Ping) {
                 match logs.shard_set(command, &args) {
                     ShardSet::One(log) if self.count == 0 || log == self.log => self.log = log,
-                    _ => return (self.kind, self.count, self.bytes) = (None, 0, 0),
+                    _ => return self.end_before_other(rules),
                 }
             }
             let before = if window.has_writes { Some(Kind::Write) } else { self.kind };
@@ -197,6 +196,14 @@ impl Run {
             }
             self.kind = if before == Some(Kind::Write) { before } else { Some(kind) };
             (self.count, self.bytes, self.last_name) = (self.count + 1, self.bytes + length, command.name);
+        }
+    }
+
+    /// Ends the run before a command that cannot be part of it. With several logs, that empties the run: gathering the whole pipeline
+    /// takes fewer rounds than waiting for each part.
+    fn end_before_other(&mut self, rules: &Rules) {
+        if rules.logs.is_some() {
+            (self.kind, self.count, self.bytes) = (None, 0, 0);
         }
     }
 }
@@ -268,11 +275,8 @@ impl State {
                 self.admits_read(command, args, run.count, run.bytes)
             });
             let kind = run.kind?;
-            if run.log != c.in_flight.shard.get() {
-                self.has_seen_other.set(true);
-                if pending > 0 {
-                    return None;
-                }
+            if pending > 0 && run.log != c.in_flight.shard.get() {
+                return None;
             }
             let is_taken = match kind {
                 Kind::Write => self.submit_writes(run, input),
@@ -400,8 +404,8 @@ mod tests {
     fn a_pipeline_over_several_logs_has_no_run() {
         // Of two logs, `a` is in one, and `b` in the other.
         assert_eq!(run_with_logs(&["GET a", "SET {a}2 1", "MGET a {a}2"], 0, 2), (Some(Kind::Write), 3));
-        assert_eq!(run_with_logs(&["GET b", "GET b", "MULTI"], 0, 2), (Some(Kind::Read), 2));
-        for other in ["GET b", "MGET a b", "DBSIZE"] {
+        assert_eq!(run_with_logs(&["GET b", "GET b"], 0, 2), (Some(Kind::Read), 2));
+        for other in ["GET b", "MGET a b", "DBSIZE", "PUBLISH c m"] {
             assert_eq!(run_with_logs(&["GET a", other], 0, 2), (None, 0), "{other}");
         }
     }

@@ -109,11 +109,11 @@ pub(crate) fn destination(state: &State, decoder: &Decoder, streak: u32) -> Opti
 /// The rules of a connection, if an I/O thread can serve it.
 fn rules_of(state: &State) -> Option<Rules> {
     let c = &state.connection;
-    // With several shards, READONLY has a different meaning for each slot (R138).
-    let shards = &state.node.shards;
-    let depends_on_slot = c.modes.readonly.get() && (shards.table().is_some() || shards.is_multi_shard());
+    // With a shard table, READONLY has a different meaning for each slot (R138).
+    let depends_on_slot = c.modes.readonly.get() && state.node.shards.table().is_some();
     let is_special = depends_on_slot
-        || state.node.replica_of(c).is_non_hosting()
+        // I/O threads can read only a log that has all keys and no locks.
+        || state.node.shards.is_multi_shard()
         || state.node.stats.hot_keys.is_active()
         || c.modes.no_touch.get()
         || c.modes.wants_previews.get()
@@ -133,8 +133,7 @@ pub(crate) async fn serve(
     let threads = node.process.io_threads.as_deref().expect("the destination is one of them");
     let ((to_thread, from_session), (session, mut from_thread)) =
         (mpsc::unbounded_channel(), mpsc::unbounded_channel());
-    let log = c.in_flight.shard.get();
-    let (keyspace, stats) = (node.shards.opened()[log].keyspace_reader(), node.stats.of_io_thread(thread));
+    let (keyspace, stats) = (node.replica.keyspace_reader(), node.stats.of_io_thread(thread));
     let task = ConnectionTask::new(stream, (session, from_session), keyspace, stats);
     let buffers = Box::new(Buffers {
         input,
@@ -146,7 +145,7 @@ pub(crate) async fn serve(
     threads.spawn(thread, Box::new(move || Box::pin(task.run(buffers))));
     let waiting = Rc::new(Waiting { buffers: Cell::new(None), thread: to_thread });
     let mut session =
-        Offloaded { state, threads, thread, log, waiting, runs: 0, is_writing: false, is_recalled: false };
+        Offloaded { state, threads, thread, waiting, runs: 0, is_writing: false, is_recalled: false };
     let (mut tick, mut runs_at_tick) = (pin!(clock::sleep(QUIET_INTERVAL)), 0);
     loop {
         tokio::select! {
@@ -172,8 +171,6 @@ struct Offloaded<'a> {
     state: &'a State,
     threads: &'a dyn IoThreads,
     thread: usize,
-    /// The log whose keyspace the I/O thread reads: the last one that the connection had used.
-    log: usize,
     waiting: Rc<Waiting>,
     /// The number of runs received.
     runs: u32,
@@ -200,10 +197,8 @@ impl Offloaded<'_> {
         let rules = rules_of(self.state).filter(|rules| stays && buffers.rules.is_valid_under(rules));
         let (run, input) = (&buffers.run, buffers.input.unparsed().unwrap_or_default());
         let (kind, count, bytes) = (run.kind, run.count, run.bytes);
-        let is_same_log = kind == Some(Kind::Ping) || run.log == self.log;
-        let is_accepted = rules.is_some()
-            && is_same_log
-            && (kind != Some(Kind::Write) || self.state.submit_writes(run, input));
+        let is_accepted =
+            rules.is_some() && (kind != Some(Kind::Write) || self.state.submit_writes(run, input));
         self.is_writing = is_accepted && kind == Some(Kind::Write);
         if self.is_writing {
             if !is_injected(Bug::ReturnedWritesRepeat) {
@@ -234,7 +229,7 @@ impl Offloaded<'_> {
         }
         let waiting = self.waiting.clone();
         let answer = move |now_ms| waiting.answer(Answer::Read(Permit { now_ms: Some(now_ms), ..permit }));
-        node.shards.opened()[self.log].after_read_index(count as u64, Box::new(answer));
+        node.replica.after_read_index(count as u64, Box::new(answer));
     }
 
     /// Passes on the replies to a run of writes, or recalls the connection for anything else that has woken its session.

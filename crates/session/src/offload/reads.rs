@@ -57,7 +57,7 @@ pub(super) enum Stop {
     Done,
     /// The step has reached its time or its output limit.
     Paused,
-    /// The next read fails, has a large reply, or needs a later log time or a key that is locked or has moved. It has left no trace.
+    /// The next read fails, has a large reply, or needs a later log time. It has left no trace.
     Unusual,
     /// The last read was slow or large.
     Slow(SlowRead),
@@ -101,7 +101,6 @@ pub(super) fn execute(
     let meter = ReadMeter { last_ns: begun.into(), finished: None.into(), lookups: (0, 0).into() };
     let (mut times, mut lookups, mut bytes) = (SmallVec::<[_; 64]>::new(), (0, 0), 0);
     let mut rest = requests(&input.unparsed().unwrap_or_default()[..run.bytes]);
-    let has_all_keys = keyspace.has_all_keys_of(rules.logs.as_deref());
     let stop = 'step: loop {
         let group: SmallVec<[_; GROUP]> = rest.by_ref().take(GROUP).collect();
         if group.is_empty() {
@@ -111,9 +110,6 @@ pub(super) fn execute(
         for (args, length) in &group {
             if output.len() >= REPLY_BYTES_MAX || meter.last_ns.get() - begun >= STEP_NS {
                 break 'step Stop::Paused;
-            }
-            if !has_all_keys && keyspace.cannot_serve_read(args) {
-                break 'step Stop::Unusual;
             }
             let (start, seed) = (output.len(), Random::for_command(permit.seed, run.count as u64, 0));
             let mut reply = Reply::new(output, permit.protocol).metered(Some(&meter));
