@@ -219,7 +219,7 @@ async fn advance_migration(node: &Rc<Gateway>, layout: &Layout, of: SlotMigratio
         })
         .await;
     };
-    check_target(node, (leg.from, leg.to), chunk_bytes(node, leg.from))?;
+    check_target(node, (leg.from, leg.to), room_for_chunk(node, leg.from))?;
 
     let from = &node.shards.opened()[leg.from];
     from.with_keyspace(|k| k.start_inventory(Some((layout.slot_map.clone(), leg.clone()))));
@@ -252,7 +252,7 @@ async fn migrate_leg(
         let (bytes, value_max) = (chunk_bytes(node, from), node.config.move_value_max());
         // The size of a target on other nodes is a moment old. It lacks what has left the source since.
         let unreported = at_start.saturating_sub(bytes_in_both());
-        check_target(node, way, bytes + unreported as usize)?;
+        check_target(node, way, room_for_chunk(node, from) + unreported as usize)?;
 
         let leg =
             node.shards.opened()[from].with_keyspace(|k| k.next_slots(&leg, bytes)).or(Err(CONFLICT))?;
@@ -263,6 +263,11 @@ async fn migrate_leg(
         .await?;
     }
     Ok(())
+}
+
+/// The room that the next chunk needs in its target. A small `maxmemory` may be less than a full chunk.
+fn room_for_chunk(node: &Gateway, from: usize) -> usize {
+    chunk_bytes(node, from).min(node.shards.opened()[from].shard_size().bytes as usize)
 }
 
 /// The size of the next chunk from a shard.
