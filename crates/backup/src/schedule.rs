@@ -235,7 +235,7 @@ impl Schedule {
             {
                 replica.retain_log_after(Some(index).filter(|_| is_enabled));
             }
-            clock::sleep(STATUS_INTERVAL).await;
+            clock::tick(STATUS_INTERVAL).await;
         }
     }
 

@@ -160,7 +160,7 @@ impl Cluster {
             if is_short && !is_full {
                 self.transfer_to_voter_with_space(&liveness).await;
             }
-            clock::sleep(POLL_INTERVAL).await;
+            clock::tick(POLL_INTERVAL).await;
         }
     }
 

@@ -422,7 +422,7 @@ impl Cluster {
     /// Returns when it is certain that this node was removed from the cluster.
     pub async fn removed(&self) -> Removed {
         loop {
-            clock::sleep(POLL_INTERVAL).await;
+            clock::tick(POLL_INTERVAL).await;
             let consensus = self.consensus();
             let Some((first, last)) = consensus.identity().expelled() else { continue };
             let answers = consensus.read_age().is_some_and(|age| age < REMOVAL_CONFIRM_TIME);

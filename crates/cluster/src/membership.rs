@@ -192,7 +192,7 @@ impl Cluster {
         let mut reported_error = String::new();
         let mut due = quorate_env::Instant::now();
         for tick in 1u32.. {
-            clock::sleep(POLL_INTERVAL).await;
+            clock::tick(POLL_INTERVAL).await;
             let why = self.inner.adjust_voters().await.err().unwrap_or_default();
             if !why.is_empty() && why != reported_error {
                 tracing::warn!("cannot change the voters: {why}");

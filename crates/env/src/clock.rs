@@ -152,6 +152,18 @@ pub fn sleep_until(deadline: Instant) -> Sleep {
     Sleep { deadline, armed: deadline, timer: timer(deadline) }
 }
 
+/// The next multiple of `period`. All tasks that sleep until then wake together.
+#[must_use]
+pub fn next_beat(period: Duration) -> Instant {
+    let period = saturating_ns(period).max(1);
+    Instant((Instant::now().0 / period + 1).saturating_mul(period))
+}
+
+/// Waits for at most `period`, until its [next multiple](next_beat). Periodic tasks use it to share their wake-ups.
+pub fn tick(period: Duration) -> Sleep {
+    sleep_until(next_beat(period))
+}
+
 /// Waits for `future`, but no longer than `duration`.
 pub fn timeout<F: Future>(duration: Duration, future: F) -> Timeout<F> {
     timeout_at(Instant::now() + duration, future)

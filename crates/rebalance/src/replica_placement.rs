@@ -15,14 +15,14 @@ const NOT_WITH_ORIGINS: &str = "shard-placement spread is ignored until QUORATE 
 /// Background task: keeps the placement in the replicated settings up to date.
 pub(crate) async fn run_placement(node: Rc<Gateway>, has_origins: bool) {
     loop {
-        clock::sleep(POLL_INTERVAL).await;
+        clock::tick(POLL_INTERVAL).await;
         let is_wanted = node.config.spreads_shards();
         let has_origins = has_origins && !node.replica.with_keyspace(|k| k.level().scales_out);
         node.cluster.set_process_warning(
             "placement",
             (is_wanted && has_origins).then(|| NOT_WITH_ORIGINS.to_owned()),
         );
-        if is_wanted {
+        if is_wanted || node.cluster.has_placed_logs() {
             node.cluster.set_sizes(room::current_sizes(&node));
         }
 
@@ -35,9 +35,10 @@ pub(crate) async fn run_placement(node: Rc<Gateway>, has_origins: bool) {
             shortage.as_ref().map(|why| format!("shard-placement everywhere waits for room: {why}"));
         node.cluster.set_process_warning("everywhere", warning);
 
+        // Until there is room, the logs stay spread, and their replicas are replaced as usual.
+        let spreads = is_wanted && !has_origins || shortage.is_some();
         while node.leads()
-            && shortage.is_none()
-            && let Some((plan, why)) = node.cluster.next_placement(is_wanted && !has_origins)
+            && let Some((plan, why)) = node.cluster.next_placement(spreads)
             && !node
                 .replica
                 .write_internal(&[b"\0directory.set", PLACEMENT_SETTING.as_bytes(), plan.as_bytes()])

@@ -99,7 +99,7 @@ pub(crate) async fn run_table(node: Rc<Gateway>) {
         }
         let is_recounting =
             node.shards.table().is_some_and(|table| node.shards.keys_by_shard(&table).is_none());
-        clock::sleep(if is_recounting { RECOUNT_PAUSE } else { POLL_INTERVAL }).await;
+        if is_recounting { clock::sleep(RECOUNT_PAUSE) } else { clock::tick(POLL_INTERVAL) }.await;
     }
 }
 

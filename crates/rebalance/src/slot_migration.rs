@@ -62,7 +62,7 @@ pub(crate) async fn run_migrations(node: Rc<Gateway>) {
             Some(Ok(true)) => balancer = Balancer::default(),
             Some(Ok(false)) if node.leads() => {
                 balancer.check(&node).await;
-                clock::sleep(POLL_INTERVAL).await;
+                clock::tick(POLL_INTERVAL).await;
             }
             Some(Err(why)) => {
                 tracing::debug!("moving waits: {why:?}");
@@ -70,7 +70,7 @@ pub(crate) async fn run_migrations(node: Rc<Gateway>) {
             }
             None | Some(Ok(false)) => {
                 balancer = Balancer::default();
-                clock::sleep(POLL_INTERVAL).await;
+                clock::tick(POLL_INTERVAL).await;
             }
         }
     }

@@ -101,7 +101,6 @@ pub use quorate_log::ShardId;
 pub use raft::consensus::{ClusterHandler, Consensus, NOT_LEADING, Outcome, RaftArgs, RaftView, ReplicaFeed};
 pub use raft::divergence::Diverged;
 pub use raft::forced_membership::SurvivingCopy;
-pub use raft::heartbeat::next_beat;
 pub use raft::shard_bootstrap::preferred_leader;
 pub use raft::shard_group::LeaderFitness;
 pub use raft::timelines::TimelineClient;

@@ -39,7 +39,7 @@ type InProgress = Rc<RefCell<BTreeSet<(TxnId, usize)>>>;
 pub(crate) async fn run_lock_resolver(node: Rc<Gateway>) {
     let in_progress = InProgress::default();
     loop {
-        clock::sleep(POLL_INTERVAL).await;
+        clock::tick(POLL_INTERVAL).await;
         if let Some(host) = node.host() {
             host.refresh_routes();
         }

@@ -179,7 +179,7 @@ impl SharedStats {
                 timeline.outages = node.outages();
             }
             *self.0.lock().unwrap_or_else(PoisonError::into_inner) = figures;
-            clock::sleep(PUBLISH_INTERVAL).await;
+            clock::tick(PUBLISH_INTERVAL).await;
         }
     }
 

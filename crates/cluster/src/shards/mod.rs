@@ -29,7 +29,7 @@ use futures_util::future::join_all;
 use quorate_env::{BoxFuture, Instant, clock};
 use quorate_inject::{Bug, is_injected};
 use quorate_log::ShardId;
-use quorate_replica::{Consensus, NOT_LEADING, NodeId, ReplicaFeed, next_beat};
+use quorate_replica::{Consensus, NOT_LEADING, NodeId, ReplicaFeed};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tracing::Instrument;
 
@@ -223,7 +223,7 @@ async fn maintain_shard(cluster: Cluster, shard: Consensus) {
             }
             _ => {}
         }
-        clock::sleep_until(next_beat(POLL_INTERVAL)).await;
+        clock::tick(POLL_INTERVAL).await;
     }
 }
 

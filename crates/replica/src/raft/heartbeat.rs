@@ -1,11 +1,10 @@
-//! Heartbeat coalescing for the shards other than shard 0, so that many idle shards cost little.
+//! Heartbeat coalescing, so that an idle node costs little, also with many shards.
 //!
-//! openraft ticks five times per heartbeat interval, at a different moment in each Raft group. Here it ticks only while no leader is heard.
+//! openraft ticks five times per heartbeat interval, at a different moment in each Raft group. Here only a voter ticks, while it hears no leader.
 //! All leaders on a node are triggered to send their heartbeats at the same moment, so that these share one write to each peer. No message
 //! is delayed, and each group creates and answers its own heartbeats, so leader leases are unaffected (R3).
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -17,20 +16,13 @@ use super::leader_lease::{Leadership, QuorumCheck};
 /// The minimum number of heartbeats per leader lease in an idle shard.
 const IDLE_BEATS_PER_LEASE: u32 = 3;
 
-/// The next multiple of `period`. All tasks that sleep until then wake together.
-#[must_use]
-pub fn next_beat(period: Duration) -> Instant {
-    let period = u64::try_from(period.as_nanos()).unwrap_or(u64::MAX).max(1);
-    Instant::from_nanos((Instant::now().as_nanos() / period + 1) * period)
-}
-
 impl Leadership {
     /// Records a heartbeat from a leader.
     pub(crate) fn note_heartbeat(&self) {
         self.heard_ns.store(Instant::now().as_nanos(), Ordering::Relaxed);
     }
 
-    /// Drives ticks and heartbeats until the Raft group stops. Replaces the monitor task that shard 0 runs.
+    /// Drives ticks and heartbeats until the Raft group stops.
     pub(crate) async fn run_heartbeats(self) {
         let (heartbeat, (election_min, lease)) = (self.timing.heartbeat, self.timing.election);
         let idle = heartbeat.max(lease / IDLE_BEATS_PER_LEASE);
@@ -38,11 +30,14 @@ impl Leadership {
         let (mut silence, mut ticks, mut written) = (QuorumCheck::default(), true, None);
         loop {
             self.check(&mut silence);
-            let leads = changes.borrow_watched().state == ServerState::Leader;
+            let state = changes.borrow_watched().state;
+            let leads = state == ServerState::Leader;
             // A follower campaigns after the maximum plus the minimum election timeout at the earliest. This loop has run twice by then.
             let heard_ns = self.heard_ns.load(Ordering::Relaxed);
             let is_recent = Instant::from_nanos(heard_ns).elapsed() < election_min;
-            let is_calm = leads || heard_ns > 0 && (is_recent || is_injected(Bug::IdleShardNeverElects));
+            let is_led = heard_ns > 0 && (is_recent || is_injected(Bug::IdleShardNeverElects));
+            // A learner never campaigns. That includes each node that does not host the shard.
+            let is_calm = leads || is_led || state == ServerState::Learner;
             if ticks == is_calm {
                 ticks = !is_calm;
                 self.raft.runtime_config().tick(ticks);
@@ -54,7 +49,7 @@ impl Leadership {
                 period = self.raft_clock.stretch(heartbeat).max(if is_idle { idle } else { heartbeat });
                 let _ = self.raft.trigger().heartbeat().await;
             }
-            if let Ok(Err(_stopped)) = clock::timeout_at(next_beat(period), changes.changed()).await {
+            if let Ok(Err(_stopped)) = clock::timeout_at(clock::next_beat(period), changes.changed()).await {
                 return;
             }
         }

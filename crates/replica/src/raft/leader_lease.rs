@@ -10,7 +10,7 @@ use std::time::Duration;
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::linearizable_read::LinearizerOption;
-use quorate_env::{Instant, clock};
+use quorate_env::Instant;
 use quorate_inject::{Bug, is_injected};
 
 use super::Raft;
@@ -21,8 +21,6 @@ use crate::transport::Peers;
 use crate::transport::messages::Request;
 use crate::types::{LogId, NodeId};
 
-/// How often the quorum and the round-trip times are checked.
-const CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout of a probe that measures the round-trip time.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a leader keeps trying without a quorum before it goes silent. Longer on a slow network.
@@ -123,15 +121,6 @@ impl Leadership {
             if self.lease_changes() == changes {
                 return Ok(linearizer.read_log_id().index());
             }
-        }
-    }
-
-    /// Runs the periodic check until the node stops.
-    pub(crate) async fn run_monitor(self) {
-        let mut silence = QuorumCheck::default();
-        loop {
-            clock::sleep(CHECK_INTERVAL).await;
-            self.check(&mut silence);
         }
     }
 

@@ -26,7 +26,7 @@ impl Consensus {
     pub async fn discover_peers(self, own: String, hints: Vec<String>) {
         let (mut since, mut said) = (Instant::now(), false);
         loop {
-            clock::sleep(ROUND_INTERVAL).await;
+            clock::tick(ROUND_INTERVAL).await;
             // A node whose log was emptied knows no members, but must report its address too.
             if self.view().members.len() == 1 {
                 continue;

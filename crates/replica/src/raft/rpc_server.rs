@@ -395,13 +395,9 @@ impl RpcServer {
     }
 
     /// Handles a heartbeat without the cost of a stream task.
-    async fn handle_heartbeat(
-        &self,
-        request: AppendEntriesRequest<TypeConfig>,
-        is_writing: bool,
-    ) -> Response {
+    async fn handle_heartbeat(&self, request: AppendEntriesRequest<TypeConfig>) -> Response {
         let matching = request.prev_log_id;
-        let response = match is_writing {
+        let response = match self.large_writes.is_in_progress(&self.log.unsynced()) {
             true => large_writes::heartbeat(&self.raft, request).await,
             false => self.raft.append_entries(request).await,
         };
@@ -443,19 +439,7 @@ impl RpcServer {
             }
             Request::Vote(r) => self.raft.vote(r).await.map_or_else(|e| failed(&e), Response::Vote),
             Request::PreVote(r) => self.raft.pre_vote(r).await.map_or_else(|e| failed(&e), Response::Vote),
-            Request::Heartbeat(r) if self.large_writes.is_in_progress(&self.log.unsynced()) => {
-                self.handle_heartbeat(r, true).await
-            }
-            Request::Heartbeat(r) if !self.identity.is_shard_zero() => self.handle_heartbeat(r, false).await,
-            Request::Heartbeat(r) => {
-                let input = futures_util::stream::iter([r]);
-                let mut output = std::pin::pin!(self.raft.stream_append(input));
-                match output.next().await {
-                    Some(Ok(result)) => Response::Append(result),
-                    Some(Err(e)) => failed(&e),
-                    None => failed(&"the node is stopping"),
-                }
-            }
+            Request::Heartbeat(r) => self.handle_heartbeat(r).await,
             Request::Transfer(r) => {
                 let taken = adaptive_timeouts::scope(
                     self.leadership.raft_clock.clone(),

@@ -7,7 +7,6 @@ use openraft::async_runtime::watch::WatchReceiver;
 use quorate_env::{clock, timeout};
 
 use super::consensus::Consensus;
-use super::heartbeat::next_beat;
 use crate::transport::messages::{Request, Response};
 use crate::types::NodeId;
 
@@ -41,11 +40,7 @@ impl Consensus {
     /// Sleeps before a retry. Shard 0 sleeps for `time`. The other shards sleep until the next shared heartbeat, so that a hundred
     /// leaderless shards leave CPU time for their elections.
     pub(crate) fn pause(&self, time: Duration) -> clock::Sleep {
-        if self.identity.is_shard_zero() {
-            clock::sleep(time)
-        } else {
-            clock::sleep_until(next_beat(self.timing.heartbeat))
-        }
+        if self.identity.is_shard_zero() { clock::sleep(time) } else { clock::tick(self.timing.heartbeat) }
     }
 
     /// Waits until this node is the leader. Returns false if Raft stops first.

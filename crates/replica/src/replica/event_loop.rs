@@ -336,12 +336,8 @@ impl Replica {
                 inner.reads.extend_timeouts(late);
                 inner.parked.extend_timeouts(late);
             }
-            // The other shards all sweep at the same moment, so that their requests to the leaders share a write.
-            inner.next_sweep = if inner.identity.is_shard_zero() {
-                Instant::now() + SWEEP_INTERVAL
-            } else {
-                crate::raft::heartbeat::next_beat(SWEEP_INTERVAL)
-            };
+            // All shards sweep at the same moment, so that their requests to the leaders share a write.
+            inner.next_sweep = clock::next_beat(SWEEP_INTERVAL);
             self.note_clock(inner);
             self.sweep(inner);
         }

@@ -30,6 +30,6 @@ pub(crate) async fn run(node: Rc<Node>) {
             format!("the contents of shard {shard} differ between replicas: this node's log says why it is not repaired")
         });
         node.cluster.set_process_warning(WARNING, warning);
-        clock::sleep(POLL_INTERVAL).await;
+        clock::tick(POLL_INTERVAL).await;
     }
 }

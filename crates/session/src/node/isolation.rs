@@ -181,7 +181,7 @@ fn last_command_needed_quorum(c: &Connection) -> bool {
 pub(crate) async fn watch(node: Rc<Node>) {
     let mut was_isolated = false;
     while !is_injected(Bug::IsolatedNodeKeepsClients) {
-        clock::sleep(POLL_INTERVAL).await;
+        clock::tick(POLL_INTERVAL).await;
         node.measure_quorum_waits();
         node.skip_stalled_logs();
         if !node.is_ready() || !node.config.quorum_loss_disconnect() {

@@ -20,7 +20,7 @@ pub(crate) async fn run(node: Rc<Node>) {
     // Startup has verified all files.
     let (mut last, mut last_presence) = (Instant::now(), Instant::now());
     loop {
-        clock::sleep(POLL_INTERVAL).await;
+        clock::tick(POLL_INTERVAL).await;
         let (interval, rate) = (node.config.scrub_interval(), node.config.scrub_rate());
         let is_due = interval > Duration::ZERO && last.elapsed() >= interval;
         if !node.is_ready() {

@@ -62,7 +62,7 @@ pub async fn record_outages(node: Rc<Node>, served_ms: Option<u64>, keep: impl F
     let mut served = served_ms.unwrap_or_default().max(before_start);
     let mut kept = 0;
     loop {
-        clock::sleep(POLL_INTERVAL).await;
+        clock::tick(POLL_INTERVAL).await;
         let now = wall_ms();
         let Some(age) = node.cluster.read_age() else { continue };
         let answered = now.saturating_sub(age.as_millis() as u64);

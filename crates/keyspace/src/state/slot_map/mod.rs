@@ -184,9 +184,15 @@ impl SlotMap {
 
     /// The maximal slot ranges with a single owner, in order.
     pub fn ranges(&self) -> impl Iterator<Item = (Range<u16>, usize)> {
-        self.owners.chunk_by(|a, b| a == b).scan(0, |next, run| {
-            let first = std::mem::replace(next, *next + run.len() as u16);
-            Some((first..*next, usize::from(run[0])))
+        /// Periodic tasks call this, so it compares this many slots at once.
+        const BLOCK: usize = 64;
+        let mut end = 0;
+        std::iter::from_fn(move || {
+            let (first, owner) = (end, *self.owners.get(end)?);
+            let (blocks, _) = self.owners[end..].as_chunks::<BLOCK>();
+            end += BLOCK * blocks.iter().take_while(|block| **block == [owner; BLOCK]).count();
+            end += self.owners[end..].iter().take_while(|other| **other == owner).count();
+            Some((first as u16..end as u16, usize::from(owner)))
         })
     }
 

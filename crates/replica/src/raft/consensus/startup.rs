@@ -305,11 +305,7 @@ impl Consensus {
         let is_free = !has_voted || (doubts.is_trusted() && alone.load(Ordering::Relaxed));
         raft.runtime_config().elect(is_free && bootstrap_from.is_none() && this.may_campaign());
         tokio::spawn(this.clone().watch(alone.clone()).instrument(this.span()));
-        if shard == ShardId(0) {
-            tokio::spawn(leadership.clone().run_monitor());
-        } else {
-            tokio::spawn(leadership.clone().run_heartbeats().instrument(this.span()));
-        }
+        tokio::spawn(leadership.clone().run_heartbeats().instrument(this.span()));
         tokio::spawn(
             this.clone().control_elections(votes_from, trust.clone(), bootstrap_from).instrument(this.span()),
         );

@@ -25,7 +25,7 @@ impl Consensus {
         let mut called = BTreeSet::new();
         let mut last_round = Instant::now();
         while !self.events.tx.is_closed() {
-            clock::sleep(REFUSED_INTERVAL).await;
+            clock::tick(REFUSED_INTERVAL).await;
             while let Some(Ok(id)) = calls.try_join_next() {
                 called.remove(&id);
             }
