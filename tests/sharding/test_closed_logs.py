@@ -28,7 +28,7 @@ def set_logs(node, mode):
 
 def merge_and_close(node):
     set_logs(node, "shared")
-    assert eventually(lambda: node.call(*CLOSE), "the logs are closed") == 2
+    assert eventually(lambda: node.call(*CLOSE, timeout=60), "the logs are closed", timeout=60) == 2
 
 
 def write(node, value):
@@ -114,6 +114,36 @@ def test_backups_and_data_directories_are_restored_across_a_close(make_cluster, 
     code, text = run("recover", "--data-dir", node.folder, "--accept-loss", "--yes")
     assert code == 0, text
     assert values(node.restart()) == {b"reopened"}
+
+
+@pytest.mark.extended
+def test_logs_close_only_when_the_backups_have_them(make_cluster, tmp_path):
+    place = tmp_path / "backups"
+    place.mkdir()
+    (node,) = make_cluster([*SEPARATE, f"backup-to={place}"]).start(1).nodes
+    ship(node)
+    chain = node.call("QUORATE", "BACKUP", "CLUSTER").decode()
+    away = place.rename(tmp_path / "away")
+    place.touch()
+    write(node, "last")
+    set_logs(node, "shared")
+    with pytest.raises(ErrorReply, match="TRYAGAIN.*the backups lack"):
+        node.call(*CLOSE, timeout=60)
+
+    place.unlink()
+    away.rename(place)
+    merge_and_close(node)
+    assert restored_values(make_cluster, place, "--cluster", chain) == {b"last"}
+
+
+def test_a_transaction_that_was_queued_before_a_close_is_executed(make_cluster):
+    (node,) = make_cluster(SEPARATE).start(1).nodes
+    key = next(key for key in KEYS if node.call("QUORATE", "SLOTS", "OF", key) == 2)
+    with node.connect() as one, node.connect() as every:
+        one.pipeline([("MULTI",), ("INCR", key)])
+        every.pipeline([("MULTI",), ("INCR", key), ("DBSIZE",)])
+        merge_and_close(node)
+        assert (one.call("EXEC"), every.call("EXEC")) == ([1], [2, 1])
 
 
 def test_io_threads_serve_an_open_connection_after_a_close(make_cluster):

@@ -117,6 +117,12 @@ def test_a_parameter_from_a_file_waits_for_room(two_groups):
     assert layout(node)[1] == before
     assert node.call("SET", "k", "v") == "OK"
 
+    # Replicas still move meanwhile.
+    spare = two_groups.add()
+    spare.wait_answers()
+    eventually(lambda: node.call("QUORATE", "NODE", "REMOVE", 2, timeout=60), "the spare replaces a node", timeout=90)
+    assert sorted(shard["nodes"] for shard in shards(node)) == [[1], [spare.number]]
+
     node.call("CONFIG", "SET", "maxmemory", "100mb")
     wait_moved(node)
     assert node.call("DBSIZE") == 49

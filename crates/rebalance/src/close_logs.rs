@@ -18,12 +18,20 @@ const SINCE_LEVEL: u16 = 9;
 /// The pause before another attempt, while a transaction is unfinished.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
+/// Backups write their log every 10 s.
+const BACKUP_WAIT_MAX: Duration = Duration::from_secs(20);
+const BACKUP_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 const TOO_OLD: CommandError = CommandError::fixed("ERR this needs cluster version 9: see QUORATE UPGRADE");
 const NOT_MERGED: CommandError = CommandError::fixed(
     "ERR nothing was changed: merge the logs first, with CONFIG SET shard-logs shared shard-placement everywhere",
 );
 const NOT_EVERYWHERE: CommandError =
     CommandError::fixed("TRYAGAIN nothing was changed: the logs have not returned to all nodes yet");
+const NOT_SHIPPED: CommandError = CommandError::fixed(
+    "TRYAGAIN nothing was changed: the backups lack recent entries of these logs. See the warnings of QUORATE STATUS on each node, or unset \
+     backup-to",
+);
 
 /// Closes all logs but log 0, and returns their number.
 pub async fn close_logs(node: &Gateway) -> Result<usize, CommandError> {
@@ -41,6 +49,8 @@ pub async fn close_logs(node: &Gateway) -> Result<usize, CommandError> {
         return Err(NOT_EVERYWHERE);
     }
 
+    until_shipped(node).await?;
+
     let began = Instant::now();
     loop {
         let reply = node.replica.write_internal(&[b"\0close"]).await;
@@ -55,6 +65,22 @@ pub async fn close_logs(node: &Gateway) -> Result<usize, CommandError> {
         }
         clock::sleep(RETRY_PAUSE).await;
     }
+}
+
+/// Waits until the backups have every entry that is committed now. The close ends their chain, and nothing continues it later (R232).
+async fn until_shipped(node: &Gateway) -> Result<(), CommandError> {
+    let (logs, began) = (node.shards.all(), Instant::now());
+    read_barrier(node, 0..logs.len()).await?;
+    let ends = Vec::from_iter(logs.iter().map(|log| log.with_keyspace(Keyspace::index)));
+    let is_shipped =
+        |(log, end): (&Replica, &u64)| log.consensus().shipped().is_some_and(|last| last >= *end);
+    while !node.config.backup_to().is_empty() && !logs.iter().zip(&ends).all(is_shipped) {
+        if began.elapsed() > BACKUP_WAIT_MAX {
+            return Err(NOT_SHIPPED);
+        }
+        clock::sleep(BACKUP_POLL_INTERVAL).await;
+    }
+    Ok(())
 }
 
 /// Whether every node that is up is a member of all logs.

@@ -62,14 +62,21 @@ impl Forecast {
         self.check_growth(&planned, change)?;
 
         // The planner leaves out a replica that fits nowhere. The placement that ignores the limits shows what is missing.
-        if self.input.leaving.is_some() || change.replication_factor > self.input.replication_factor {
-            let wanted = self.final_placement(change, false);
-            let falls_short = |(planned, wanted): (&Vec<NodeId>, &Vec<NodeId>)| {
-                planned.len() < wanted.len() || self.input.leaving.is_some_and(|id| planned.contains(&id))
-            };
-            if planned.0.iter().zip(&wanted.0).any(falls_short) {
-                self.check_growth(&wanted, change)?;
+        let adds_replicas = change.replication_factor > self.input.replication_factor;
+        let has_leaving = |voters: &[NodeId]| self.input.leaving.is_some_and(|id| voters.contains(&id));
+        if adds_replicas || self.input.leaving.is_some() {
+            let current = self.prefs.placement.clone().unwrap_or_default();
+            let mut complete = planned.clone();
+            for ((log, voters), wanted) in
+                (1..).zip(&mut complete.0).zip(self.final_placement(change, false).0)
+            {
+                // A log that lacked a replica before does not stop a change that leaves it alone.
+                let is_changed = adds_replicas || current.of(log).is_some_and(|voters| has_leaving(voters));
+                if is_changed && (voters.len() < wanted.len() || has_leaving(voters)) {
+                    *voters = wanted;
+                }
             }
+            self.check_growth(&complete, change)?;
         }
         Ok(())
     }
@@ -200,6 +207,17 @@ mod tests {
         assert!(
             with_disk(59).check(&merge).unwrap_err().contains("needs 60 MB on its disk, which has 59 MB")
         );
+    }
+
+    #[test]
+    fn a_log_that_lacks_a_replica_does_not_stop_the_removal_of_another_node() {
+        let mut short = two_groups();
+        short.prefs.placement = Some(ReplicaPlacement(vec![vec![1, 2, 3], vec![4, 5]]));
+        short.input.members[5].role = Role::Reader;
+        short.input.leaving = Some(6);
+        assert_eq!(short.check(&change(true, 3, &[&[0, 60, 60]])), Ok(()));
+        short.input.leaving = Some(5);
+        assert!(short.check(&change(true, 3, &[&[0, 60, 60]])).is_err());
     }
 
     #[test]

@@ -194,10 +194,11 @@ impl State {
 
     /// The shards of the transaction's keys, including watched keys.
     fn shards_of_exec(&self) -> ShardSet {
-        let shard_set = self.queue.as_ref().map_or(ShardSet::Anywhere, |queue| queue.shard_set);
+        // The commands may have been queued before the other logs were closed.
         if !self.node.shards.is_multi_shard() {
-            return shard_set;
+            return ShardSet::Anywhere;
         }
+        let shard_set = self.queue.as_ref().map_or(ShardSet::Anywhere, |queue| queue.shard_set);
         self.watches
             .borrow()
             .keys()
