@@ -49,6 +49,23 @@ def pair(running):
     return running
 
 
+def test_a_script_lists_keys_without_their_values(pair):
+    pair.node.call("SETRANGE", f"{pair.away}huge", HUGE, "x", timeout=60)
+    names = [f"{tag}cache:{n}" for tag in (pair.here, pair.away) for n in range(300)]
+    pair.node.call("MSET", *(word for name in names for word in (name, 1)))
+    size, listed = pair.transact(("DBSIZE",), ("KEYS", "*:7"))
+    assert (size, sorted(listed)) == (601, sorted(name.encode() for name in names if name.endswith(":7")))
+
+    purge = """local at, deleted = 0, 0
+    repeat
+        local page = redis.call('SCAN', at, 'MATCH', '*cache:*')
+        at = page[1]
+        for _, key in ipairs(page[2]) do deleted = deleted + redis.call('DEL', key) end
+    until at == '0'
+    return {deleted, redis.call('KEYS', '*')}"""
+    assert pair.node.call("EVAL", purge, 0, timeout=60) == [600, [f"{pair.away}huge".encode()]]
+
+
 @pytest.mark.parametrize("value_max", ["0", "16kb"])
 def test_reads_of_quiet_keys_write_no_entry(pair, value_max):
     here, away = f"{pair.here}k", f"{pair.away}k"
@@ -143,3 +160,17 @@ def test_small_requests_work_beside_values_that_are_too_large_to_fetch(pair):
         node.call("RENAME", f"{away}text", f"{here}text")
     assert node.call("XCFGSET", f"{away}changes", "CAPTURE", "other:*") == "OK"
     assert node.call("DEL", f"{away}text", f"{away}list", f"{here}last") == 3
+
+
+@pytest.mark.parametrize("value_max", ["0", "16kb"])
+def test_reads_over_several_logs_count_for_eviction(pair, value_max):
+    node, names = pair.node, {pair.node: f"{pair.here}k", pair.other: f"{pair.away}k"}
+    node.call("CONFIG", "SET", "fetch-value-max", value_max, "maxmemory-policy", "allkeys-lfu", "lfu-log-factor", 0, "lfu-decay-time", 0)
+    try:
+        node.call("MSET", *(word for key in names.values() for word in (key, 1)))
+        for _ in range(10):
+            node.call("MGET", *names.values())
+            pair.transact(*(("GET", key) for key in names.values()))
+        eventually(lambda: all(host.call("OBJECT", "FREQ", key) >= 25 for host, key in names.items()), "both hosts count 20 reads")
+    finally:
+        node.call("CONFIG", "SET", "maxmemory-policy", "noeviction")

@@ -440,6 +440,10 @@ ExpiryInvalidatedLate,
     ExcerptWritesForgotten,
     /// A transaction commits although its token for a remote queue is invalid (R63).
     RemoteClaimUnchecked,
+    /// SCAN in a transaction ends with the keys that the shards have listed so far.
+    ListingEndsTheScan,
+    /// KEYS in a transaction lists a remote key that an earlier command has deleted.
+    ListingIgnoresCalls,
     /// A read without locks does not check that its keys on other nodes are unchanged.
     RemoteReadUnchecked,
     /// The leader checks the keys of such a read without a read index (R135).

@@ -133,6 +133,7 @@ pub use state::memory_stamp::MemoryStamp;
 pub use state::metadata_only::{Position, ShardMetadata};
 pub use state::read_views::ReadView;
 pub use state::remote_keys::RemoteKeys;
+pub use state::remote_keys::listings::{Listing, ListingQuery};
 pub use state::remote_keys::messages::{LargeValue, RemoteAnswers, RemoteCalls};
 pub use state::retention::Retained;
 pub use state::search_indexes::{Catalog, UNKNOWN_INDEX};

@@ -66,6 +66,11 @@ impl SharedState {
         self.budget.set(0);
     }
 
+    /// Lowers the budget of the run to `steps` in total, because its result will be discarded.
+    pub fn limit_to(&self, steps: u64) {
+        self.budget.set(self.budget.get().min(steps));
+    }
+
     /// Ends the run at its next step, as if it had spent its whole budget.
     pub fn exhaust(&self) {
         _ = self.charge(self.remaining().saturating_add(1));

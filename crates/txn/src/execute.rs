@@ -245,7 +245,8 @@ fn run_in_workspace(request: &Request, input: &mut RunInput) -> (Replies, RunRes
     let mut room = None;
     loop {
         let (replies, ran) = request.run(input);
-        if input.all.is_none() || ran.is_complete() || ran.is_too_large || !input.remote_reads.is_empty() {
+        let needs_messages = ran.needs_remote || !input.remote_reads.is_empty();
+        if input.all.is_none() || ran.is_complete() || ran.is_too_large || needs_messages {
             return (replies, ran);
         }
         input.keys.extend(ran.missing.into_iter().map(Rc::from));

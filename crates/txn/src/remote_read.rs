@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use quorate_keyspace::{AllKeys, CommandError, Keyspace, RemoteKeys, RemoteRead};
+use quorate_env::Instant;
+use quorate_keyspace::{AllKeys, CommandError, Keyspace, Listing, ListingQuery, RemoteKeys, RemoteRead};
 use quorate_replica::Replica;
 
 use crate::gateway::Gateway;
@@ -18,6 +19,8 @@ const BYTES_MAX: usize = 256 << 20;
 const PIPELINE_BYTES_MAX: usize = 1 << 20;
 /// A round trip with a further run costs about as much as fetching this many bytes.
 const ROUND_BYTES: usize = 32 << 10;
+/// Fetching a byte takes about this long.
+const NS_PER_BYTE: u128 = 10;
 /// No request is made to fetch more because of so few rounds.
 const FREE_ROUNDS: usize = 16;
 
@@ -41,6 +44,8 @@ pub struct RemoteReads {
     pub(crate) large: RemoteKeys,
     /// The round trips so far.
     rounds: usize,
+    /// When the first of them began.
+    since: Option<Instant>,
 }
 
 impl RemoteReads {
@@ -130,7 +135,7 @@ impl RemoteReads {
         Ok(())
     }
 
-    /// Gets what the last run has lacked of the large values: the values that it needs whole, and the answers to its calls.
+    /// Gets what the last run has lacked: the large values that it needs whole, a listing, and the answers to its calls.
     pub(crate) async fn complete_run(&mut self, request: &Request) -> Result<(), TxnError> {
         self.count_round(request)?;
         // A script that calls again and again is served sooner by the values.
@@ -142,6 +147,13 @@ impl RemoteReads {
             whole.entry(shard).or_default().get_or_insert_default().push(key);
         }
         self.fetch_whole(request, whole).await?;
+
+        if let Some(query) = self.large.take_listing_query() {
+            let shards = request.node.shards.all();
+            let answers =
+                try_join_all(shards.iter().map(|shard| list_keys(request, shard, query.clone()))).await?;
+            self.large.record_listing(query, answers);
+        }
 
         let each = self.large.requests().into_iter().map(async |(shard, calls)| {
             let answers = request.with_timeout(request.node.shards.opened()[shard].answer_calls(calls)).await;
@@ -155,13 +167,16 @@ impl RemoteReads {
 
     fn count_round(&mut self, request: &Request) -> Result<(), TxnError> {
         self.rounds += 1;
+        self.since.get_or_insert_with(Instant::now);
         let is_late = self.rounds > FREE_ROUNDS && request.time_left().is_zero();
         if is_late { Err(TxnError::Failed(TOO_MANY_ROUNDS)) } else { Ok(()) }
     }
 
     /// As many bytes as the rounds so far have cost. Fetching them at most doubles the cost of the request.
     fn bytes_worth_fetching(&self) -> usize {
-        (self.rounds * ROUND_BYTES).min(BYTES_MAX / 4)
+        // Each round repeats the earlier commands, so those of a long transaction get slower.
+        let in_time = self.since.map_or(0, |since| since.elapsed().as_nanos() / NS_PER_BYTE);
+        (self.rounds * ROUND_BYTES).max(usize::try_from(in_time).unwrap_or(usize::MAX)).min(BYTES_MAX / 4)
     }
 
     /// Whether a script that finds one key after the other is served sooner by all keys of the non-hosted shards.
@@ -201,6 +216,17 @@ impl RemoteReads {
             None => node.shards.opened()[shard].with_keyspace(f),
         }
     }
+}
+
+/// Asks one shard for key names.
+async fn list_keys(request: &Request, shard: &Replica, query: ListingQuery) -> Result<Listing, TxnError> {
+    let listing = if shard.is_non_hosting() {
+        request.with_timeout(shard.list_keys(query, BYTES_MAX)).await.flatten().map_err(TxnError::Failed)?
+    } else {
+        // If the node stops hosting the shard meanwhile, `RemoteReads::check` fails before the next run.
+        shard.with_keyspace_on_executor(move |k| k.list_keys(&query, usize::MAX)).await
+    };
+    listing.ok_or(TxnError::Failed(TOO_LARGE))
 }
 
 /// Whether the leader of a shard knows remote calls, and checks the keys of a read without locks.

@@ -1,7 +1,7 @@
 //! A cross-shard request: its commands, their execution in the workspace, and the delivery of their replies.
 
 use std::cell::{Cell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use quorate_replica::{Client, Failure, LocalStep, report_script_line};
 use tokio::sync::Notify;
 
 use crate::gateway::Gateway;
-use crate::remote_read::RemoteReads;
+use crate::remote_read::{RemoteReads, answers_calls};
 use crate::two_phase_commit::TxnError;
 
 /// Commands or a transaction, encoded as elements of a log entry, and the client that waits for them.
@@ -144,6 +144,9 @@ impl Request {
         if input.all.is_some() {
             workspace.mark_all_locked();
         }
+        if shards.iter().all(|shard| answers_calls(shard)) {
+            workspace.offer_listings();
+        }
         for number in (0..shards.len()).filter(|_| input.all == Some(AllKeys::Loaded)) {
             input.remote_reads.with(node, number, |k| workspace.load_all(number, k));
         }
@@ -176,9 +179,24 @@ impl Request {
         {
             host.report_jobs(workspace.take_reports());
         }
+        let accessed = workspace.take_accessed();
+        if ran.is_complete() && self.client.touches() {
+            self.record_accesses(accessed);
+        }
         workspace.swap_remote_keys(&mut input.remote_reads.large);
         workspace.clear();
         (draft.replies, ran)
+    }
+
+    /// Tells the shards which of their keys the workspace has read, so that eviction spares those.
+    fn record_accesses(&self, keys: BTreeSet<(usize, Vec<u8>)>) {
+        let mut by_shard = BTreeMap::<usize, Vec<_>>::new();
+        for (db, key) in keys {
+            by_shard.entry(self.node.shards.of(&key)).or_default().push((db, key));
+        }
+        for (shard, keys) in by_shard {
+            self.node.shards.opened()[shard].record_accesses(keys);
+        }
     }
 
     /// Calls `run` on the executor until the request needs nothing more of its large values in other `shards`.

@@ -149,8 +149,26 @@ impl Keyspace {
     }
 
     /// Records an access to a record.
-    pub(crate) fn record_access(&self, record: &Record) {
+    pub(crate) fn record_access(&self, db: usize, record: &Record) {
         self.access.record_access(&self.settings, record);
+        self.record_access_in_workspace(db, record.key.as_bytes());
+    }
+
+    /// A workspace has only copies of the records, so it notes the access for the shard of the key.
+    #[inline]
+    pub(crate) fn record_access_in_workspace(&self, db: usize, key: &[u8]) {
+        if let Some(access_set) = &self.access_set
+            && self.settings.policy.tracks_access()
+        {
+            access_set.record_access(db, key);
+        }
+    }
+
+    /// Records the accesses that a workspace has noted. Each key comes with its database.
+    pub fn record_accesses(&self, keys: &[(usize, Vec<u8>)]) {
+        for record in keys.iter().filter_map(|(db, key)| self.record(*db, key)) {
+            self.access.record_access(&self.settings, record);
+        }
     }
 
     /// Overwrites the access bits of a key (RESTORE with IDLETIME or FREQ).

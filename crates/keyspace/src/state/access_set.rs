@@ -4,9 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_data::error::CommandError;
+use quorate_inject::{Bug, is_injected};
 
 use super::change_capture::Capture;
 use super::remote_keys::RemoteKeys;
+use super::remote_keys::listings::ListingQuery;
 use super::slot_map::SlotMap;
 
 /// The error of a transaction whose steps exceed their limit.
@@ -17,9 +19,9 @@ pub const WRITES_TOO_LARGE: CommandError = CommandError::fixed(
 /// What a command that depends on all keys of all shards needs before it can run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]
 pub enum AllKeys {
-    /// All shards must be locked, but their keys need not be loaded: FLUSHALL, FLUSHDB, SWAPDB.
+    /// All shards must be locked, but their keys need not be loaded: FLUSHALL, FLUSHDB, SWAPDB, and the commands that use listings.
     Locked,
-    /// All shards must be locked and loaded: KEYS, SCAN, DBSIZE, RANDOMKEY.
+    /// All shards must be locked and loaded: RANDOMKEY, and KEYS, SCAN and DBSIZE without listings.
     Loaded,
 }
 
@@ -37,6 +39,10 @@ pub(crate) struct AccessSet {
     loaded_shards: BTreeSet<usize>,
     /// All shards are locked.
     pub(crate) all_locked: bool,
+    /// All shards answer [listing queries](super::remote_keys::listings).
+    pub(crate) offers_listings: bool,
+    /// The database and the expiry time of each loaded value, before the run.
+    pub(crate) loaded_expiries: Vec<(usize, u64)>,
     /// Maps a ONCE session and sequence number to the shard that stores its result.
     pub(crate) once_shards: BTreeMap<(u64, u64), usize>,
     /// In a mutex because reads update it too, and several threads may read a keyspace.
@@ -54,6 +60,8 @@ pub(crate) struct AccessSet {
     pub(crate) remote: RemoteKeys,
     /// Those that the running command names. A lookup of any other needs its whole value.
     named_remote: BTreeSet<Box<[u8]>>,
+    /// Those of them of which the workspace has a few elements.
+    pub(crate) partial: BTreeSet<Box<[u8]>>,
     /// The remote keys of the commands of this run that had neither an answer nor their excerpts.
     guessed: BTreeSet<Box<[u8]>>,
 }
@@ -73,6 +81,10 @@ struct Lookups {
     has_needed_all: bool,
     /// An unmet need for all keys.
     needs_all: Option<AllKeys>,
+    /// The first listing that the run has lacked.
+    to_list: Option<ListingQuery>,
+    /// The keys that were read under an LRU or LFU policy, each with its database.
+    accessed: BTreeSet<(usize, Vec<u8>)>,
 }
 
 /// The state at the start of a command, used to detect whether the command changed anything.
@@ -105,6 +117,7 @@ impl AccessSet {
     /// Resets the set for a new transaction.
     pub(crate) fn begin(&mut self, slot_map: Arc<SlotMap>, numbers: BTreeMap<(u64, u64), usize>) {
         (self.slot_map, self.once_shards, self.all_locked) = (slot_map, numbers, false);
+        self.offers_listings = false;
         self.captures.clear();
         self.loaded_keys.clear();
         self.loaded_shards.clear();
@@ -124,6 +137,7 @@ impl AccessSet {
         self.running.clear();
         self.guessed.clear();
         self.named_remote.clear();
+        self.partial.clear();
         self.remote.begin_run();
         self.steps.clear();
         self.is_too_large = false;
@@ -177,6 +191,24 @@ impl AccessSet {
         looks.has_needed_all = true;
     }
 
+    /// Whether the run has lacked something, and continues only to find out what else it needs.
+    pub(crate) fn is_guessing(&self) -> bool {
+        let looks = self.lookups();
+        let lacks_keys = !looks.missing.is_empty() || !looks.whole.is_empty() || !self.guessed.is_empty();
+        lacks_keys || looks.needs_all.is_some() || looks.to_list.is_some()
+    }
+
+    /// Records a read that counts for LRU and LFU.
+    #[cold]
+    pub(crate) fn record_access(&self, db: usize, key: &[u8]) {
+        self.lookups().accessed.insert((db, key.to_vec()));
+    }
+
+    /// Takes the keys of [`Self::record_access`], each with its database.
+    pub(crate) fn take_accessed(&self) -> BTreeSet<(usize, Vec<u8>)> {
+        std::mem::take(&mut self.lookups().accessed)
+    }
+
     /// The shards of the keys that were looked up since the last call.
     pub(crate) fn take_shards(&self) -> BTreeSet<usize> {
         std::mem::take(&mut self.lookups().shards)
@@ -205,6 +237,7 @@ impl AccessSet {
 
     pub(crate) fn end_remote_command(&mut self, is_guess: bool) {
         let mut keys = std::mem::take(&mut self.named_remote);
+        self.partial.clear();
         if is_guess {
             self.guessed.append(&mut keys);
         }
@@ -251,11 +284,12 @@ impl AccessSet {
     ///
     /// A call does not see what other commands of its run do to a whole database, to the users or to the captures.
     pub(crate) fn end_run(&mut self, is_single_command: bool) -> bool {
-        let (mut whole, has_needed_all, lacks_keys) = {
+        let (mut whole, to_list, has_needed_all, lacks_keys) = {
             let looks = &mut *self.lookups();
             let lacks_keys = !looks.missing.is_empty() || !looks.required.is_empty();
-            (std::mem::take(&mut looks.whole), looks.has_needed_all, lacks_keys)
+            (std::mem::take(&mut looks.whole), looks.to_list.take(), looks.has_needed_all, lacks_keys)
         };
+        self.remote.to_list = to_list;
         if has_needed_all && !is_single_command && self.guessed.is_empty() {
             whole.append(&mut self.remote.take_used());
         }
@@ -266,5 +300,37 @@ impl AccessSet {
         debug_assert!(false, "a run that has guessed a result is discarded");
         self.remote.need_whole(std::mem::take(&mut self.guessed));
         true
+    }
+}
+
+/// The [listings](super::remote_keys::listings) of a run.
+impl AccessSet {
+    /// Whether KEYS, SCAN and DBSIZE use listings. A listing does not show what an earlier command has done to a whole database.
+    pub(crate) fn uses_listings(&self) -> bool {
+        self.offers_listings && self.loaded_shards.is_empty() && !self.lookups().has_needed_all
+    }
+
+    /// Whether the workspace knows the current state of a key by itself.
+    pub(crate) fn has_value(&self, key: &[u8]) -> bool {
+        self.is_loaded(key) && self.remote.get(key).is_none()
+    }
+
+    /// Records that a reply depends on whether such keys exist in any shard. A listing does not show what calls have done to them.
+    pub(crate) fn depend_on_keys(&self, is_concerned: impl Fn(&[u8]) -> bool) {
+        if !self.all_locked {
+            let looks = &mut *self.lookups();
+            looks.needs_all = looks.needs_all.max(Some(AllKeys::Locked));
+        }
+        if !is_injected(Bug::ListingIgnoresCalls) {
+            self.need_whole(self.remote.used().filter(|key| is_concerned(key)).collect::<Vec<_>>());
+        }
+    }
+
+    /// Discards the run, so that the next one has this listing. A run that is discarded anyway may ask for what the real one does not need.
+    pub(crate) fn need_listing(&self, query: ListingQuery) {
+        let looks = &mut *self.lookups();
+        if self.all_locked && self.guessed.is_empty() && looks.missing.is_empty() {
+            looks.to_list.get_or_insert(query);
+        }
     }
 }

@@ -586,6 +586,10 @@ impl Keyspace {
 
     /// The value of a key, unless it is too large: a string as it is, other types as a DUMP payload.
     fn captured_value(&self, db: usize, key: &[u8]) -> Option<NamedValue> {
+        // The leader of its shard has found the whole value too large.
+        if self.access_set.as_ref().is_some_and(|set| set.partial.contains(key)) {
+            return None;
+        }
         let value = &self.live(db, self.hash(key), key)?.value;
         let value = match value {
             Value::String(text) if text.len() > VALUE_BYTES_MAX => return None,

@@ -14,6 +14,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::RemoteCallForgetsWrites, a_script_uses_the_reply_of_a_remote_write, 1),
     (Bug::ExcerptWritesForgotten, a_transaction_reads_the_list_that_it_has_moved_from, 1),
     (Bug::RemoteClaimUnchecked, a_worker_ends_a_job_with_a_wrong_token, 1),
+    (Bug::ListingEndsTheScan, a_script_scans_all_keys, 1),
+    (Bug::ListingIgnoresCalls, a_transaction_lists_keys_after_a_deletion, 1),
     (Bug::RemoteReadUnchecked, a_read_of_two_logs_follows_a_commit_record, 1),
     (Bug::RemoteCheckSkipsReadIndex, a_deposed_leader_confirms_a_read_of_two_logs, 1),
     (Bug::RunIgnoresLock, an_inline_read_follows_a_commit_record, 1),
@@ -56,6 +58,30 @@ fn a_worker_ends_a_job_with_a_wrong_token(seed: u64) -> Vec<Violation> {
     transact(&mut scene, line, &[format!("SET {done} yes"), format!("QACK {queue} 1")]);
     let seen = text(ask(&mut scene.lab, line, &format!("GET {done}")));
     unless(&scene.lab, seen.is_empty(), Promise::Claims, "it has written without a claim".to_owned())
+}
+
+fn a_script_scans_all_keys(seed: u64) -> Vec<Violation> {
+    let (mut scene, line, _) = with_remote_keys(seed);
+    let pairs: Vec<String> = (0..200).map(|n| format!("key{n} {n}")).collect();
+    ask(&mut scene.lab, line, &format!("MSET {}", pairs.join(" ")));
+    let counts = b"local at, n = 0, 0
+        repeat local page = redis.call('SCAN', at) at, n = page[1], n + #page[2] until at == '0'
+        return n";
+    let reply = scene.lab.call_unrecorded(line, &[b"EVAL", counts, b"0"]);
+    unless(
+        &scene.lab,
+        reply == Some(Value::Int(200)),
+        Promise::Linearizable,
+        format!("{reply:?} keys of 200"),
+    )
+}
+
+fn a_transaction_lists_keys_after_a_deletion(seed: u64) -> Vec<Violation> {
+    let (mut scene, line, [far, _]) = with_remote_keys(seed);
+    ask(&mut scene.lab, line, &format!("SET {far} 1"));
+    let reply = transact(&mut scene, line, &[format!("DEL {far}"), "KEYS *".to_owned()]);
+    let left = reply.and_then(|reply| Some(reply.as_array()?.last()?.as_array()?.len()));
+    unless(&scene.lab, left == Some(0), Promise::Linearizable, format!("{left:?} keys are left"))
 }
 
 /// A cluster in which MSET of both keys has been acknowledged, and the second is still locked in log 2.

@@ -7,6 +7,7 @@ use quorate_data::{error::CommandError, glob::Glob, number::parse_i64, random::R
 use quorate_inject::{Bug, is_injected};
 
 use super::flush_slots;
+use super::listed_keys::{KeyName, ListedDatabase, Stored, stored_from};
 use crate::command::estimates::{LOOKUP_STEPS, flush_steps, glob_steps};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
@@ -23,20 +24,23 @@ use crate::state::table::Record;
 
 /// `KEYS pattern`
 pub(crate) fn keys(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    let pattern = ctx.arg(1);
+    if let Some(database) = ListedDatabase::of(ctx) {
+        return reply_keys(pattern, database.candidates(pattern)?, reply);
+    }
     ctx.depend_on_database();
-    reply_keys(ctx.arg(1), live_from(ctx, 0).map(|(_, record)| record), reply)
+    reply_keys(pattern, stored_from(ctx.keyspace, ctx.db(), 0).filter_map(|(_, name)| Some(name?.key)), reply)
 }
 
 fn reply_keys<'a>(
     pattern: &[u8],
-    records: impl Iterator<Item = &'a Record>,
+    keys: impl Iterator<Item = &'a [u8]>,
     reply: &mut Reply<'_>,
 ) -> Result<(), CommandError> {
     let glob = Glob::new(pattern);
     let mut found: Vec<&[u8]> = Vec::new();
     let mut visited = 0;
-    for record in records {
-        let key = record.key.as_bytes();
+    for key in keys {
         let is_match = if pattern == b"*" { Ok(true) } else { glob.matches(key) };
         visited += 1;
         reply.set_scanned(visited * LOOKUP_STEPS + glob_steps(&glob));
@@ -53,6 +57,10 @@ fn reply_keys<'a>(
 
 /// `DBSIZE`
 pub(crate) fn dbsize(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
+    if let Some(database) = ListedDatabase::of(ctx) {
+        reply.count(database.count());
+        return Ok(());
+    }
     ctx.depend_on_database();
     reply.count(ctx.keyspace.live_keys(ctx.db()));
     Ok(())
@@ -110,19 +118,20 @@ pub(crate) fn random_record<'a>(
 
 /// `SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]`, and CLUSTERSCAN, which also has `[SLOT slot]`.
 pub(crate) fn scan(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
-    let from = |hash| {
-        let records = ctx.keyspace.databases[ctx.db()].table.iter_from(hash);
-        records.map(|(hash, record)| (hash, Some(record).filter(|record| !ctx.keyspace.is_expired(record))))
-    };
-    reply_scan(ctx.args, ctx.keyspace.level(), || ctx.depend_on_database(), from, reply)
+    let level = ctx.keyspace.level();
+    if let Some(database) = ListedDatabase::of(ctx) {
+        return reply_scan(ctx.args, level, || (), |hash, count| database.page(hash, count), reply);
+    }
+    let from = |hash, _| stored_from(ctx.keyspace, ctx.db(), hash);
+    reply_scan(ctx.args, level, || ctx.depend_on_database(), from, reply)
 }
 
-/// `from` iterates from a hash on, and yields `None` for a record that counts as work but is not returned.
-fn reply_scan<'a, I: Iterator<Item = (u64, Option<&'a Record>)>>(
+/// `from` gets a hash and the COUNT. It iterates from that hash on, and yields `None` for a key that counts as work but is not returned.
+fn reply_scan<'a, I: Iterator<Item = Stored<'a>>>(
     args: &[&[u8]],
     level: &Behaviour,
     on_parsed: impl FnOnce(),
-    from: impl FnOnce(u64) -> I,
+    from: impl FnOnce(u64, usize) -> I,
     reply: &mut Reply<'_>,
 ) -> Result<(), CommandError> {
     const INVALID_CURSOR: CommandError = CommandError::fixed("ERR Invalid cursor");
@@ -145,13 +154,18 @@ fn reply_scan<'a, I: Iterator<Item = (u64, Option<&'a Record>)>>(
         _ => return Err(SLOT_TWICE),
     };
     on_parsed();
-    let is_wanted = |record: &Record| {
-        type_name.is_none_or(|name| name.eq_ignore_ascii_case(record.value.info().name.as_bytes()))
-            && only_slot.is_none_or(|only| only == slot(record.key.as_bytes()))
-            && options.matches(record.key.as_bytes())
+    let is_wanted = |name: KeyName<'_>| {
+        type_name.is_none_or(|wanted| wanted.eq_ignore_ascii_case(name.type_name.as_bytes()))
+            && only_slot.is_none_or(|only| only == slot(name.key))
+            && options.matches(name.key)
     };
-    let page = options.page(cursor, from, |record| record.is_some_and(is_wanted), reply)?;
-    page.reply(reply, 1, |reply, record| record.iter().for_each(|record| reply.bulk(record.key.as_bytes())));
+    let page = options.page(
+        cursor,
+        |hash| from(hash, options.count()),
+        |name| name.is_some_and(is_wanted),
+        reply,
+    )?;
+    page.reply(reply, 1, |reply, name| name.iter().for_each(|name| reply.bulk(name.key)));
     Ok(())
 }
 
@@ -163,10 +177,16 @@ type ViewHandler =
 pub(crate) fn view_handler(command: &Command) -> Option<ViewHandler> {
     Some(match command.scans? {
         KeyScan::All => |logs, args, _, _, reply| {
-            reply_keys(args[1], iter_logs_from(logs, 0).filter_map(|(_, record)| record), reply)
+            reply_keys(
+                args[1],
+                iter_logs_from(logs, 0).filter_map(|(_, record)| Some(record?.key.as_bytes())),
+                reply,
+            )
         },
         KeyScan::Page | KeyScan::ClusterPage => |logs, args, level, _, reply| {
-            reply_scan(args, level, || (), |hash| iter_logs_from(logs, hash), reply)
+            let from =
+                |hash, _| iter_logs_from(logs, hash).map(|(hash, record)| (hash, record.map(KeyName::of)));
+            reply_scan(args, level, || (), from, reply)
         },
         KeyScan::Count => |logs, _, _, _, reply| {
             reply.count(logs.iter().map(|log| log.count_keys(usize::MAX)).sum::<usize>());
@@ -181,11 +201,6 @@ pub(crate) fn view_handler(command: &Command) -> Option<ViewHandler> {
             Ok(())
         },
     })
-}
-
-fn live_from<'a>(ctx: &ReadCtx<'a>, hash: u64) -> impl Iterator<Item = (u64, &'a Record)> {
-    let keyspace = ctx.keyspace;
-    keyspace.databases[ctx.db()].table.iter_from(hash).filter(|(_, record)| !keyspace.is_expired(record))
 }
 
 /// `FLUSHDB [ASYNC | SYNC] [SLOTS first last ... [DROPINDEXES]]`: both modes free memory lazily.

@@ -5,6 +5,7 @@ pub(crate) mod dump;
 pub(crate) mod flush_slots;
 pub(crate) mod key_history;
 pub(crate) mod keys;
+mod listed_keys;
 pub(crate) mod migrate;
 pub(crate) mod object;
 pub(crate) mod sort;

@@ -341,7 +341,7 @@ impl<'a> ReadCtx<'a> {
     /// The record of a live key. Counts as an access for LRU and LFU.
     pub(crate) fn record_in(&self, db: usize, key: &[u8]) -> Option<&'a Record> {
         let record = self.peek_in(db, key)?;
-        self.keyspace.record_access(record);
+        self.keyspace.record_access(db, record);
         Some(record)
     }
 
@@ -559,7 +559,7 @@ impl<'a> WriteCtx<'a> {
     /// The record of a live key. Counts as an access for LRU and LFU.
     pub(crate) fn record_in(&self, db: usize, key: &[u8]) -> Option<&Record> {
         let record = self.peek_in(db, key)?;
-        self.keyspace.record_access(record);
+        self.keyspace.record_access(db, record);
         Some(record)
     }
 

@@ -22,6 +22,11 @@ const UNKNOWN_COMMAND: CommandError = CommandError::fixed("ERR Unknown Redis com
 const INCLUDED_STEPS: u64 = 250;
 /// The work of converting one line of a reply to Lua.
 const LINE_STEPS: u64 = 10;
+/// In a workspace, a script continues after a key that it lacks, to find further ones. On that guess it may loop for ever, so it gets only
+/// this many steps: enough for a few hundred calls.
+const GUESS_STEPS: u64 = 200_000;
+/// Its budget also grows with the steps before the guess, so that a long script needs few runs.
+const GUESS_GROWTH: u64 = 5;
 /// The memory of converting one line of a reply to Lua, beside its bytes.
 const LINE_BYTES: u64 = 32;
 
@@ -101,6 +106,9 @@ pub(super) trait Calls<'a> {
         }
         if self.is_abandoned() {
             shared.abandon();
+        }
+        if self.caller().0.access_set.as_ref().is_some_and(|set| set.is_guessing()) {
+            shared.limit_to(GUESS_STEPS + shared.spent().saturating_mul(GUESS_GROWTH));
         }
     }
 

@@ -149,6 +149,11 @@ impl<'a> ScanOptions<'a> {
         Ok((Self::of_members(&others)?, others.len() == all))
     }
 
+    /// The number of elements that a page examines.
+    pub(crate) fn count(&self) -> usize {
+        self.count
+    }
+
     /// Whether the pattern matches.
     pub(crate) fn matches(&self, name: &[u8]) -> bool {
         let Some(pattern) = &self.pattern else { return true };

@@ -96,7 +96,7 @@ pub struct RunResult {
     pub missing: Vec<Vec<u8>>,
     /// The run depends on all keys. There is no reply yet: lock all shards, load them if required, and run again.
     pub needs_all: Option<AllKeys>,
-    /// The run needs answers or values for its [`RemoteKeys`](crate::RemoteKeys). There is no reply yet: get them and run again.
+    /// The run needs answers, values or a listing for its [`RemoteKeys`](crate::RemoteKeys). There is no reply yet: get them and run again.
     pub needs_remote: bool,
     /// The writes exceed their limit. There is no reply, and nothing to commit.
     pub is_too_large: bool,
@@ -190,6 +190,11 @@ impl Workspace {
         self.access_set().all_locked = true;
     }
 
+    /// Lets KEYS, SCAN and DBSIZE ask for a [listing](crate::RemoteKeys::take_listing_query) instead of all keys.
+    pub fn offer_listings(&mut self) {
+        self.access_set().offers_listings = true;
+    }
+
     /// Loads all keys of the shard with this number.
     pub fn load_all(&mut self, number: usize, shard: &Keyspace) {
         for (db, database) in shard.databases.iter().enumerate() {
@@ -277,6 +282,11 @@ impl Workspace {
         self.keyspace.usage()
     }
 
+    /// The keys that the last run has read under an LRU or LFU policy, each with its database.
+    pub fn take_accessed(&mut self) -> BTreeSet<(usize, Vec<u8>)> {
+        self.access_set().take_accessed()
+    }
+
     /// The lines that scripts have logged since the last call.
     pub fn take_script_lines(&mut self) -> Vec<LogLine> {
         self.keyspace.take_script_lines()
@@ -291,6 +301,7 @@ impl Workspace {
     /// Drops all loaded values. While the workspace shares them, they take memory and make writes in their shards slower.
     pub fn clear(&mut self) {
         self.loaded = Loaded::default();
+        self.access_set().loaded_expiries = Vec::new();
         if self.payload.len() > BUFFER_MAX {
             self.payload = BatchBuilder::new().finish(&Header::default());
         }
@@ -401,6 +412,12 @@ impl Workspace {
         keyspace.databases.resize_with(coordinator.databases(), Database::new);
         for (db, hash, record) in &loaded.records {
             keyspace.databases[*db].insert(*hash, record.clone());
+        }
+        let expiries = loaded.records.iter().map(|(db, _, record)| (*db, record.expire_at_ms()));
+        let set = keyspace.access_set.get_or_insert_default();
+        set.loaded_expiries.clear();
+        if self.needs.has_undeclared_keys && set.all_locked {
+            set.loaded_expiries.extend(expiries);
         }
         let stamp = parse_header(&self.payload).map(|header| header.memory).unwrap_or_default();
         let of_host =

@@ -91,6 +91,13 @@ pub(crate) enum Part {
     Entries(Vec<Vec<u8>>),
 }
 
+impl Part {
+    /// Whether it is some of the elements of a list, a set or a sorted set.
+    pub(crate) fn has_elements(&self) -> bool {
+        matches!(self, Self::End { .. } | Self::Member(_))
+    }
+}
+
 /// The result of a call.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Answer {

@@ -8,6 +8,7 @@
 //! Fetching a whole value is always correct. It is the fallback for every access to a remote key that is not a call.
 
 mod call_tree;
+pub(crate) mod listings;
 pub(crate) mod messages;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,6 +16,7 @@ use std::sync::Arc;
 
 use call_tree::CallTree;
 pub(crate) use call_tree::Position;
+use listings::{Listing, ListingQuery, Listings};
 use messages::{Answer, Call, CallInputs, LargeValue, RemoteAnswers, RemoteCalls};
 
 type Name = Box<[u8]>;
@@ -34,6 +36,9 @@ pub struct RemoteKeys {
     /// What the answers were computed from.
     inputs: CallInputs,
     calls: CallTree,
+    pub(crate) listings: Listings,
+    /// The listing that the last run has lacked.
+    pub(crate) to_list: Option<ListingQuery>,
 }
 
 impl RemoteKeys {
@@ -68,6 +73,16 @@ impl RemoteKeys {
         std::mem::take(&mut self.to_fetch)
     }
 
+    /// Takes the query that all shards must answer before the next run.
+    pub fn take_listing_query(&mut self) -> Option<ListingQuery> {
+        self.to_list.take()
+    }
+
+    /// Stores the answers of all shards to that query.
+    pub fn record_listing(&mut self, query: ListingQuery, answers: Vec<Listing>) {
+        self.listings.record(query, answers);
+    }
+
     /// The request to each shard that has unanswered calls.
     #[must_use]
     pub fn requests(&self) -> Vec<(usize, RemoteCalls)> {
@@ -86,7 +101,9 @@ impl RemoteKeys {
 
     /// Whether a run has needed to know more than the answers and the fetched values.
     pub(crate) fn is_incomplete(&self) -> bool {
-        !self.to_fetch.is_empty() || self.calls.shards_with_unanswered().next().is_some()
+        !self.to_fetch.is_empty()
+            || self.to_list.is_some()
+            || self.calls.shards_with_unanswered().next().is_some()
     }
 
     /// Whether no key is remote.
@@ -143,6 +160,11 @@ impl RemoteKeys {
     /// Notes that a call of this run concerns a key.
     pub(crate) fn mark_used(&mut self, key: &[u8]) {
         self.used.insert(key.into());
+    }
+
+    /// The keys of the calls of this run so far.
+    pub(crate) fn used(&self) -> impl Iterator<Item = &[u8]> {
+        self.used.iter().map(|key| &**key)
     }
 
     /// Takes the keys of the calls of this run.

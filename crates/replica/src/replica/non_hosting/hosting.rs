@@ -318,6 +318,9 @@ impl Replica {
                     };
                     self.on_executor(answer).await;
                 }
+                ToHost::Accessed(keys) => {
+                    self.with_keyspace_on_executor(move |k| k.record_accesses(&keys)).await
+                }
                 ToHost::Read(number, reads) => {
                     respond(number, Box::pin(async move { this.serve_reads(reads, Vec::new()).await }))
                 }

@@ -30,6 +30,8 @@ pub(super) enum ToHost {
     ReadWithElements(u64, ForwardedReads, ForwardedElements),
     CurrentQuery(u64, CurrentQuery),
     Calls(u64, RemoteCalls),
+    /// Keys that a cross-shard request has read, each with its database.
+    Accessed(Vec<(usize, Vec<u8>)>),
 }
 
 #[derive(Serialize, Deserialize)]

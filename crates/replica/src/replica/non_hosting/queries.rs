@@ -4,8 +4,8 @@ use bytes::Bytes;
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch::only_element;
 use quorate_keyspace::{
-    BlockedOn, CommandError, JobStatus, KeyVersion, Keyspace, LargeValue, ReadOutcome, RemoteAnswers,
-    RemoteCalls, RemoteRead, Reply, SlotMap, TxnId, Weights,
+    BlockedOn, CommandError, JobStatus, KeyVersion, Keyspace, LargeValue, Listing, ListingQuery, ReadOutcome,
+    RemoteAnswers, RemoteCalls, RemoteRead, Reply, SlotMap, TxnId, Weights,
 };
 use quorate_resp::Protocol;
 use serde::de::DeserializeOwned;
@@ -125,6 +125,11 @@ queries! {
         let (snapshot, large) = state.remote_read_of_small(wanted, value_bytes_max, time_ms)?;
         Some((snapshot.into(), large))
     }
+
+    /// The key names for a KEYS, SCAN or DBSIZE in a transaction. It needs cluster version 9.
+    ListKeys: fn list_keys(state, query: ListingQuery, bytes_max: usize) -> Option<Listing> {
+        state.list_keys(&query, bytes_max)
+    }
 }
 
 /// A snapshot with the small values of some keys, and the keys with larger ones.
@@ -185,6 +190,17 @@ impl Replica {
             self.until_read_index().await?;
         }
         self.with_keyspace_on_executor(|state| (!state.is_metadata_only()).then(|| query.answer(state))).await
+    }
+
+    /// Counts reads of a cross-shard request for LRU and LFU. A non-hosting node tells the leader, and does not repeat a lost message.
+    pub fn record_accesses(&self, keys: Vec<(usize, Vec<u8>)>) {
+        let inner = self.shared.inner.borrow();
+        let Some(non_hosting) = &inner.non_hosting else { return inner.keyspace.record_accesses(&keys) };
+        if let Some(sender) =
+            non_hosting.sender.as_ref().filter(|_| inner.keyspace.level().answers_remote_calls)
+        {
+            _ = sender.try_send(encode(&ToHost::Accessed(keys)));
+        }
     }
 
     /// Has the leader answer the calls of a transaction on its remote keys. It needs cluster version 9.

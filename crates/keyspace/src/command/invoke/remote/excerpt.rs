@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_data::level::{NEWEST, behaviour};
 use quorate_data::number::parse_i64;
+use quorate_data::rdb;
 use quorate_data::types::list::{End, List};
 use quorate_data::types::set::Set;
 use quorate_data::types::sorted_set::{ScoredMember, SortedSet};
@@ -16,7 +17,7 @@ use quorate_data::value::Value;
 use crate::command::invoke::context::ReadCtx;
 use crate::command::types::streams::read::{line_for_one_stream, stream_excerpt};
 use crate::command::{Change, Command, Ends, FindKeys, KeyFlags, KeyPositions, Split};
-use crate::state::change_capture::CaptureTarget;
+use crate::state::change_capture::{CaptureTarget, VALUE_BYTES_MAX};
 use crate::state::contents::put_whole;
 use crate::state::keyspace::Keyspace;
 use crate::state::remote_keys::messages::{Answer, Part};
@@ -77,7 +78,8 @@ impl Keyspace {
                 let is_enough = |part: &Part| {
                     // A second read of one stream continues where the first has ended.
                     parts.get(key).is_none_or(|earlier| earlier == part && !matches!(part, Part::Entries(_)))
-                        && !(command.is_write() && self.would_capture_excerpt(db, key, part))
+                        && !(command.is_write()
+                            && self.targets_of(db, key).any(|target| target == CaptureTarget::Queue))
                 };
                 match part.filter(is_enough) {
                     Some(part) => _ = parts.insert(key, part),
@@ -88,13 +90,23 @@ impl Keyspace {
         (parts, whole)
     }
 
-    /// Whether a capture would record what a write leaves of an excerpt.
-    fn would_capture_excerpt(&self, db: usize, key: &[u8], part: &Part) -> bool {
-        let mut captures = self.events.cdc.captures.iter().filter(|capture| capture.matches(db, key));
-        captures.any(|capture| match capture.into {
-            CaptureTarget::Queue => true,
-            CaptureTarget::Stream { values } => values && matches!(part, Part::End { .. } | Part::Member(_)),
-        })
+    /// The targets of the captures that record the changes of a key.
+    fn targets_of(&self, db: usize, key: &[u8]) -> impl Iterator<Item = CaptureTarget> {
+        self.events
+            .cdc
+            .captures
+            .iter()
+            .filter(move |capture| capture.matches(db, key))
+            .map(|capture| capture.into)
+    }
+
+    /// Whether a change stream may record what remains of a value after the elements of its excerpt are removed. The gateway node records
+    /// no value for an excerpt.
+    fn may_capture_rest(&self, db: usize, key: &[u8], value: &Value, excerpt: &[u8]) -> bool {
+        /// No element takes more in a payload than this many times its size in an excerpt.
+        const EXPANSION_MAX: usize = 16;
+        self.targets_of(db, key).any(|target| target == CaptureTarget::Stream { values: true })
+            && rdb::may_fit(value, VALUE_BYTES_MAX + EXPANSION_MAX * excerpt.len())
     }
 
     /// On the leader: a part of the key in database `db`, and its presence in the others.
@@ -110,6 +122,9 @@ impl Keyspace {
             let Some(value) = self.part_of(db, &record.value, part) else { return Answer::NeedsValues };
             let mut bytes = Vec::new();
             put_whole(&mut bytes, &value);
+            if part.has_elements() && self.may_capture_rest(db, key, &record.value, &bytes) {
+                return Answer::NeedsValues;
+            }
             records.push((number, record.expire_at_ms(), bytes));
         }
         Answer::Excerpt(records)

@@ -9,6 +9,9 @@ use super::{Both, Client, SHARDS, args, command, describe, run_on, seeds};
 use crate::batch::{Element, Header, Step};
 use crate::{AllKeys, Keyspace, MemoryStamp, RemoteKeys, RemoteRead, RunResult, SlotMap, shard};
 
+/// The size of a [large value](with_large_values).
+const LARGE_BYTES: usize = 200_000;
+
 /// The connection to the nodes of the shards other than 0.
 #[derive(Default)]
 pub(super) struct Network {
@@ -66,6 +69,7 @@ impl Both {
             client.reply.clear();
             all = all.max(ran.needs_all);
             if all == Some(AllKeys::Loaded) {
+                self.network().bytes += self.shards.iter().map(Keyspace::keys).sum::<usize>() * LARGE_BYTES;
                 remote = RemoteKeys::default();
                 keys.extend(ran.missing);
                 continue;
@@ -75,6 +79,14 @@ impl Both {
                 self.fetch(&key, value_bytes_max, &mut remote);
             }
             remote.take_keys_to_fetch().iter().for_each(|(_, key)| self.fetch(key, usize::MAX, &mut remote));
+            if let Some(query) = remote.take_listing_query() {
+                let answers = (0..SHARDS).map(|number| {
+                    let answer = self.shards[number].list_keys(&query, usize::MAX);
+                    self.network().carry(&answer).expect("it has no limit")
+                });
+                let answers = answers.collect();
+                remote.record_listing(query, answers);
+            }
             for (number, request) in remote.requests() {
                 let request = self.network().carry(&request);
                 let answers = self.shards[number].answer_remote_calls(&request, MemoryStamp::default());
@@ -100,6 +112,7 @@ impl Both {
         if all.is_some() {
             workspace.mark_all_locked();
         }
+        workspace.offer_listings();
         let loaded = self.shards.iter().enumerate().filter(|_| all == Some(AllKeys::Loaded));
         loaded.for_each(|(number, keyspace): (usize, &Keyspace)| workspace.load_all(number, keyspace));
         let ran = workspace.run(&self.shards[0], header, client);
@@ -195,6 +208,10 @@ fn a_small_request_on_large_values_moves_few_bytes() {
         "GETRANGE text{1} 0 9; SETRANGE text{2} 5 abc; EXPIRE hash{1} 1000",
         "SORT list{1} ALPHA LIMIT 0 1; SINTERCARD 2 set{1} none{1}",
         "EXISTS list{1} hash{2}; TOUCH zset{1} zset{2}",
+        "SET new{1} a; DEL new{2}; DBSIZE; KEYS *; SCAN 0 COUNT 2 TYPE hash",
+        "RPUSH list{1} a; KEYS n*; KEYS [hs]*",
+        "EVAL local_at,n=0,0_repeat_local_page=redis.call('SCAN',at,'COUNT',1)_at=page[1]_for_i,k_in_ipairs(page[2])_do_n=n+redis.call('EXISTS',k)_end_until_at=='0'_return_n 0",
+        "EVAL return_redis.call('DEL',unpack(redis.call('KEYS','zset*'))) 0",
         "MSET text{1} a text{2} b",
         "SADD few{0} a; SUNIONSTORE set{1} few{0}",
         "DEL list{1} hash{2} queue{1}",
@@ -208,11 +225,64 @@ fn a_small_request_on_large_values_moves_few_bytes() {
 }
 
 #[test]
+fn a_script_that_loops_on_a_guess_makes_few_calls() {
+    let mut both = with_large_values();
+    both.run_text("HSET hash{1} 5 x; SET n{2}5 x; LSET list{2} 2 end");
+    for condition in [
+        "redis.call('HEXISTS','hash{1}',n)==0",
+        "redis.call('EXISTS','n{2}'..n)==0",
+        "redis.call('LPOP','list{2}')~='end'",
+    ] {
+        both.network().bytes = 0;
+        both.run_text(&format!("EVAL local_n=1_while_{condition}_do_n=n+1_end_return_n 0"));
+        assert!(both.network().bytes < 1 << 20, "{condition}: {} bytes", both.network().bytes);
+    }
+    both.compare();
+}
+
+#[test]
+fn a_capture_of_values_needs_only_those_that_it_records() {
+    let mut both = with_large_values();
+    both.run_text("XCFGSET stream{1} CAPTURE * VALUES");
+    both.network().bytes = 0;
+    both.run_text("LMOVE list{1} list{2} LEFT RIGHT; ZMPOP 2 zset{1} zset{2} MIN; SMOVE set{1} set{2} a");
+    assert!(both.network().bytes < 40_000, "{} bytes", both.network().bytes);
+
+    // What remains is small enough to be recorded.
+    both.run_text("LMPOP 2 list{1} list{2} LEFT COUNT 350");
+    both.run_text("LMOVE list{1} list{2} LEFT RIGHT");
+    both.compare();
+}
+
+#[test]
+fn scan_and_keys_in_a_script_move_only_the_names_that_they_look_at() {
+    let mut both = Both::with_network(1, 16 << 10);
+    both.run_text("EVAL for_i=1,3000_do_redis.call('SET','key:'..i,i,'PX',i%500==0_and_1_or_1e6)_end 0");
+    for request in ["SCAN 0 COUNT 20", "KEYS key:12?", "DBSIZE"] {
+        both.network().bytes = 0;
+        both.run_text(&format!("SET key:120 new; DEL key:121; SET key:12x new; {request}"));
+        assert!(both.network().bytes < 10_000, "{request}: {} bytes", both.network().bytes);
+    }
+
+    both.rounds = 0;
+    both.run_text("EVAL for_i=1,50_do_redis.call('KEYS','key:'..i)_end 0");
+    both.run_text(
+        "EVAL local_at,n=0,0_repeat_local_page=redis.call('SCAN',at)_at=page[1]_\
+         for_i,k_in_ipairs(page[2])_do_n=n+redis.call('DEL',k)_end_until_at=='0'_return_{n,redis.call('DBSIZE')} 0",
+    );
+    assert!(both.rounds < 20, "{} rounds", both.rounds);
+    both.compare();
+}
+
+#[test]
 fn a_command_that_combines_values_of_several_shards_fetches_them() {
     let mut both = with_large_values();
     for request in [
         "SINTERCARD 2 set{1} set{2}",
         "RPUSH list{1} a; RENAME list{1} list{2}",
+        "DEL hash{1}; COPY zset{2} new{2}; KEYS *",
+        "DEL hash{2}; DBSIZE",
+        "SWAPDB 0 1; SCAN 0; SWAPDB 0 1",
         "LPOP list{2}; FLUSHALL; LLEN list{2}",
     ] {
         both.network().bytes = 0;

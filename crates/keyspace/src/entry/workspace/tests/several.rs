@@ -22,7 +22,7 @@ const LINES: &str = "
     XADD stream:a * f n|XADD stream:b * f n|GETLEASE string:a 50|GETLEASE string:a 5000 STALE 9000|SET string:a n PX 300
     LOCK lock:a 100|LOCK lock:a 100|QADD queue:a n|QADD queue:a n ID n|QPOP queue:a 30 COUNT 2|QSET queue:a TRIES 3
     QADD calls:1 SET_{calls:1}x_n CALL|QADD calls:2 RPUSH_{calls:2}y_n CALL DELAY 50
-    PUBLISH news n|KEYS *|DBSIZE|RANDOMKEY|SCAN 0 COUNT 3|EVAL return_redis.call('info','keyspace') 0
+    PUBLISH news n|KEYS *|DBSIZE|RANDOMKEY|SCAN 0 COUNT 3|KEYS s*|SCAN 536870912 TYPE set|EVAL return_redis.call('info','keyspace') 0
     EXISTS string:a string:b set:c|MGET string:a string:b|TOUCH any:a any:b|PEXPIRE any:a 90
     ACL SETUSER someone on +@all ~*|ACL DELUSER someone|SCRIPT FLUSH|SCRIPT LOAD return_n|EVAL return_n 0
     MSETEX 2 string:a n string:b n PX 300|MSETEX 2 string:a n string:b n XX KEEPTTL|HSETEX hash:a PX 400 FIELDS 1 n n
