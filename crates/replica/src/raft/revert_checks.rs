@@ -60,7 +60,7 @@ impl RpcServer {
         if self.history.vote().is_some_and(is_rival) && !is_injected(Bug::SecondLeaderIsFollowed) {
             return Err(io::Error::other("this term has had another leader"));
         }
-        self.check_progress(reached);
+        self.check_progress(sender, reached);
         Ok(())
     }
 
@@ -86,7 +86,7 @@ impl RpcServer {
         report: Option<&HistoryReport>,
     ) {
         let committed = commit_index(request).max(committed_by_report(report));
-        self.check_progress(committed);
+        self.check_progress(request.vote, committed);
 
         // An older release sends no report. Its entries of earlier terms are probably committed.
         let is_old = |entry: &&Entry| {
@@ -100,14 +100,15 @@ impl RpcServer {
         }
     }
 
-    /// No other node can commit an entry beyond the log of the only voter.
-    fn check_progress(&self, reached: u64) {
+    /// No other node can commit an entry beyond the log of the only voter, or lead in a later term. A new leader may know no commit index.
+    fn check_progress(&self, sender: Vote, reached: u64) {
         if !self.is_only_voter.load(Ordering::Relaxed) || is_injected(Bug::OnlyVoterIgnoresLaterLeader) {
             return;
         }
         // A takeover can. The former voter then waits for the new membership in any case.
         let (last_index, last_term) = self.log.state(self.shard).last.unwrap_or_default();
-        if last_index < reached && self.identity.may_lead_after(last_term) {
+        let is_ahead = last_index < reached || last_term < sender.leader_id.term;
+        if is_ahead && self.identity.may_lead_after(last_term) {
             self.distrust_as_only_voter();
         }
     }
