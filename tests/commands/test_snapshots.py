@@ -102,6 +102,13 @@ def test_commands_that_write_or_read_the_present_are_refused(node):
         refused(c, "TRACKING", "QUORATE", "SNAPSHOT")
 
 
+def test_a_script_has_its_whole_budget(node):
+    node.call("SET", "k", 1)
+    with node.connect() as c:
+        c.call("QUORATE", "SNAPSHOT")
+        assert c.call("EVAL_RO", "local sum = 0 for _ = 1, 2000 do sum = sum + redis.call('GET', 'k') end return sum", 0) == 2000
+
+
 def test_the_current_permissions_apply(node):
     node.call("MSET", "a", 1, "b", 2)
     node.call("ACL", "SETUSER", "report", "on", ">secret", "~a", "~b", "+@read", "+quorate|snapshot")

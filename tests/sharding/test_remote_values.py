@@ -136,6 +136,31 @@ def test_a_capture_records_the_writes_to_remote_keys_in_order(pair):
     assert [as_map(fields)["value"] for _, fields in pair.node.ask("XRANGE", stream, "-", "+")] == ["1", "2", "3", "4", "5"]
 
 
+def test_a_capture_records_what_a_move_leaves_of_a_remote_list_if_that_is_small(pair):
+    node, stream, far, near = pair.node, f"{pair.here}changes", f"list:{pair.away}", f"{pair.here}near"
+    node.call("RPUSH", far, *(f"{n:01000}" for n in range(300)))
+    node.call("XCFGSET", stream, "CAPTURE", "list:*", "VALUES")
+
+    def recorded():
+        with node.connect() as client:
+            fields = client.call("XREVRANGE", stream, "+", "-", "COUNT", 1)[0][1]
+        return dict(zip(fields[::2], fields[1::2], strict=True)).get(b"dump")
+
+    node.call("LMOVE", far, near, "LEFT", "LEFT")
+    assert recorded() is None
+    node.call("LMPOP", 2, f"{pair.here}none", far, "LEFT", "COUNT", 250)
+    assert recorded() == node.call("DUMP", far)
+    pair.transact(("DEL", far), ("LMOVE", near, far, "LEFT", "LEFT"))
+    assert recorded() == node.call("DUMP", far)
+
+
+def test_keys_omits_a_deleted_remote_key_without_a_name(pair):
+    for node in (pair.node, pair.other):
+        node.call("SET", "", "x" * 100_000)
+        with node.connect() as client:
+            assert client.pipeline([("MULTI",), ("DEL", ""), ("KEYS", "*"), ("EXEC",)])[-1] == [1, []]
+
+
 @pytest.mark.extended
 @pytest.mark.slow_elections
 def test_small_requests_work_beside_values_that_are_too_large_to_fetch(pair):
@@ -146,6 +171,7 @@ def test_small_requests_work_beside_values_that_are_too_large_to_fetch(pair):
         node.call("EVAL", grow, 1, f"{away}changes", "XADD", 1, timeout=60)
         node.call("EVAL", grow, 1, f"{away}list", "RPUSH", 3, timeout=60)
     node.call("RPUSH", f"{away}list", "a", "b", "c", "d")
+    node.call("XCFGSET", f"{away}lists", "CAPTURE", "*list", "VALUES")
     node.call("SETRANGE", f"{away}text", HUGE, "x", timeout=60)
     node.call("MSET", *(word for n in range(1, 41) for word in (f"price:{n}", 1)))
 

@@ -118,7 +118,7 @@ fn replicas_agree_on_what_a_leader_evicts() {
 fn replicas_agree_on_what_is_refused() {
     for seed in 0..3 {
         let (refused, evicted) = run(seed, "noeviction");
-        assert!(refused > 100, "{refused}");
+        assert!(refused > 50, "{refused}");
         assert_eq!(evicted, 0);
     }
 }

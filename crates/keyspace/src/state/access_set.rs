@@ -41,7 +41,7 @@ pub(crate) struct AccessSet {
     pub(crate) all_locked: bool,
     /// All shards answer [listing queries](super::remote_keys::listings).
     pub(crate) offers_listings: bool,
-    /// The database and the expiry time of each loaded value, before the run.
+    /// The database and the [end](super::remote_keys::listings::end_of) of each loaded value, before the run.
     pub(crate) loaded_expiries: Vec<(usize, u64)>,
     /// Maps a ONCE session and sequence number to the shard that stores its result.
     pub(crate) once_shards: BTreeMap<(u64, u64), usize>,

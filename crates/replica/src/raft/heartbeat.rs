@@ -5,6 +5,7 @@
 //! is delayed, and each group creates and answers its own heartbeats, so leader leases are unaffected (R3).
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use openraft::ServerState;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -15,6 +16,8 @@ use super::leader_lease::{Leadership, QuorumCheck};
 
 /// The minimum number of heartbeats per leader lease in an idle shard.
 const IDLE_BEATS_PER_LEASE: u32 = 3;
+/// Long timeouts do not lengthen the interval beyond this, because heartbeats also show that the holder of a lock is alive.
+const IDLE_INTERVAL_MAX: Duration = Duration::from_millis(100);
 
 impl Leadership {
     /// Records a heartbeat from a leader.
@@ -25,7 +28,7 @@ impl Leadership {
     /// Drives ticks and heartbeats until the Raft group stops.
     pub(crate) async fn run_heartbeats(self) {
         let (heartbeat, (election_min, lease)) = (self.timing.heartbeat, self.timing.election);
-        let idle = heartbeat.max(lease / IDLE_BEATS_PER_LEASE);
+        let idle = heartbeat.max(IDLE_INTERVAL_MAX.min(lease / IDLE_BEATS_PER_LEASE));
         let (mut changes, metrics) = (self.raft.server_metrics(), self.raft.metrics());
         let (mut silence, mut ticks, mut written) = (QuorumCheck::default(), true, None);
         loop {

@@ -217,7 +217,7 @@ impl QuorumCheck {
 
 #[cfg(test)]
 mod tests {
-    use quorate_env::clock::Simulated;
+    use quorate_env::clock::{self, Simulated};
 
     use super::*;
 

@@ -107,7 +107,7 @@ pub(super) const DURABILITY: &[Parameter] = &[
     ),
     node("heartbeat-interval", milliseconds(5, 60_000), "30").at_start().doc(
         "Sets the interval between the leader's Raft heartbeats. It must be at most half of `election-timeout-min`. Without writes, the interval is a third of \
-         `election-timeout-max`, if that is longer.",
+         `election-timeout-max`, up to 100 ms, if that is longer.",
     ),
     node("election-timeout-min", milliseconds(20, 599_999), "120").at_start().doc(
         "Sets the lower bound of the Raft election timeout. A follower that does not hear from the leader for a random time between \

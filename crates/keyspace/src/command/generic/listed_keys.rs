@@ -68,7 +68,9 @@ impl<'a> ListedDatabase<'a> {
 
     /// The live keys, without most of those that do not match a pattern.
     pub(super) fn candidates(self, pattern: &[u8]) -> Result<impl Iterator<Item = &'a [u8]>, CommandError> {
-        self.set.depend_on_keys(|key| !glob::is_bounded(pattern) || glob::matches(pattern, key));
+        self.set.depend_on_keys(|key| {
+            pattern == b"*" || !glob::is_bounded(pattern) || glob::matches(pattern, key)
+        });
         let listing = self.set.remote.listings.matching(self.db, pattern);
         let listing = listing.map_err(|query| self.set.need_listing(query)).ok();
         if listing.is_some_and(|listing| listing.is_too_complex) {

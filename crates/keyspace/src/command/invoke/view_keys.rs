@@ -66,6 +66,11 @@ pub(crate) fn has_undeclared_keys(command: &Command) -> bool {
 }
 
 impl Keyspace {
+    /// Whether this is a workspace whose run will be discarded. One with a source loads each key when it is needed, and runs once.
+    pub(crate) fn is_guessing(&self) -> bool {
+        self.access_set.as_ref().is_some_and(|set| !SOURCE.is_set() && set.is_guessing())
+    }
+
     /// In a workspace that reads a view: loads the keys of a command that is about to run.
     #[inline]
     pub(crate) fn load_from_view(&mut self, db: usize, args: &[&[u8]], seed: u64) {

@@ -107,7 +107,7 @@ pub(super) trait Calls<'a> {
         if self.is_abandoned() {
             shared.abandon();
         }
-        if self.caller().0.access_set.as_ref().is_some_and(|set| set.is_guessing()) {
+        if self.caller().0.is_guessing() {
             shared.limit_to(GUESS_STEPS + shared.spent().saturating_mul(GUESS_GROWTH));
         }
     }

@@ -43,6 +43,7 @@ use crate::state::events::Interest;
 use crate::state::job_counts::Counts;
 use crate::state::keyspace::{Keyspace, Meta};
 use crate::state::once_sessions::OnceSessions;
+use crate::state::remote_keys::listings::end_of;
 use crate::state::reports::Reported;
 use crate::state::settings::is_common;
 use crate::state::slot_map::SlotMap;
@@ -413,7 +414,7 @@ impl Workspace {
         for (db, hash, record) in &loaded.records {
             keyspace.databases[*db].insert(*hash, record.clone());
         }
-        let expiries = loaded.records.iter().map(|(db, _, record)| (*db, record.expire_at_ms()));
+        let expiries = loaded.records.iter().map(|(db, _, record)| (*db, end_of(record)));
         let set = keyspace.access_set.get_or_insert_default();
         set.loaded_expiries.clear();
         if self.needs.has_undeclared_keys && set.all_locked {

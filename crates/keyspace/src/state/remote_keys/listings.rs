@@ -5,7 +5,7 @@
 use quorate_data::glob::Glob;
 use serde::{Deserialize, Serialize};
 
-use crate::state::keyspace::Keyspace;
+use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::table::Record;
 
 /// A page ends at a cursor position, so SCAN looks at a few keys beyond its COUNT.
@@ -50,7 +50,16 @@ pub(crate) struct ListedKey {
     pub(crate) hash: u64,
     pub(crate) key: Box<[u8]>,
     pub(crate) type_name: Box<str>,
+    /// See [`end_of`].
     pub(crate) expire_at_ms: u64,
+}
+
+/// When a key expires or loses its last member; 0 means never. A locked shard keeps expired members (R29).
+pub(crate) fn end_of(record: &Record) -> u64 {
+    let of_all = record.value.expirations().filter(|members| members.len() == record.value.member_count());
+    let of_members = of_all.and_then(|members| members.last_until(u64::MAX));
+    let of_key = Some(record.expire_at_ms()).filter(|ms| *ms != 0);
+    of_key.into_iter().chain(of_members).min().unwrap_or(0)
 }
 
 impl Listing {
@@ -74,7 +83,7 @@ impl Listing {
     /// Adds a key, and returns how much of `room` is left.
     fn push(&mut self, hash: u64, record: &Record, room: usize) -> Option<usize> {
         let (key, type_name) = (record.key.as_bytes(), record.value.info().name);
-        let expire_at_ms = record.expire_at_ms();
+        let expire_at_ms = end_of(record);
         self.keys.push(ListedKey { hash, key: key.into(), type_name: type_name.into(), expire_at_ms });
         room.checked_sub(key.len() + type_name.len() + size_of::<ListedKey>())
     }
@@ -105,7 +114,12 @@ impl Keyspace {
                 }
             }
             Wanted::Count { time_ms } => {
-                listing.count = database.table.len().saturating_sub(database.expired_count(*time_ms));
+                let due = database.member_expiries.until(*time_ms).flat_map(|hash| database.same_hash(hash));
+                let emptied = due.filter(|record| {
+                    !is_past(record.expire_at_ms(), *time_ms) && is_past(end_of(record), *time_ms)
+                });
+                listing.count =
+                    database.table.len().saturating_sub(database.expired_count(*time_ms) + emptied.count());
             }
         }
         Some(listing)

@@ -1,6 +1,6 @@
 //! What the gateway node and the leader of a shard exchange about remote keys. The types are part of the wire format since cluster version 9.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
@@ -139,6 +139,8 @@ pub(crate) struct ExecutedCall {
     pub(crate) exceeded: Option<Exceeded>,
     /// The keyspace hits and misses.
     pub(crate) lookups: (u64, u64),
+    /// The keys that it has read under an LRU or LFU policy, each with its database.
+    pub(crate) accessed: BTreeSet<(usize, Vec<u8>)>,
 }
 
 /// The wire form of a [`BlockRequest`](crate::state::blocked_clients::BlockRequest).

@@ -94,7 +94,7 @@ impl Keyspace {
         let set = self.workspace_keys();
         let required = set.take_required().into_iter().map(Vec::from).collect();
         let (missing, needs_all) = set.take_missing();
-        let steps = std::mem::take(&mut set.steps);
+        let (steps, accessed) = (std::mem::take(&mut set.steps), set.take_accessed());
         if !missing.is_empty() {
             return Answer::NeedsKeys(missing.into_iter().map(Vec::from).collect());
         }
@@ -114,6 +114,7 @@ impl Keyspace {
             tokens: token..self.meta.last_token,
             required,
             needs_all,
+            accessed,
             scanned_steps,
             stored_bytes: self.budget.charged().stored,
             exceeded: self.budget.exceeded(),

@@ -143,10 +143,7 @@ impl Keyspace {
         let has_written = !executed.steps.is_empty();
         let (hits, misses) = executed.lookups;
         let lookups = LookupStats::of(hits, misses);
-        if hits > 0 {
-            let positions = command.key_positions(call.args).unwrap_or_default();
-            positions.iter().for_each(|at| self.record_access_in_workspace(call.db, call.args[*at]));
-        }
+        executed.accessed.iter().for_each(|(db, key)| self.record_access_in_workspace(*db, key));
         match call.source {
             Source::Entry { .. } => {
                 self.meta.version += u64::from(has_written);
@@ -210,12 +207,15 @@ impl Keyspace {
         let mut is_complete = true;
         for (key, part) in parts {
             let set = self.workspace_keys();
-            if part.has_elements() {
-                set.partial.insert(key.into());
-            }
+            let has_elements = part.has_elements();
             let ask = messages::Call::Excerpt { db: call.db, key: key.to_vec(), part };
             match set.remote.call(set.slot_map.shard_of(key), ask, 0).as_deref() {
-                Some(Answer::Excerpt(records)) => self.change_unnoticed(|k| k.put_excerpt(key, records)),
+                Some(Answer::Excerpt(records)) => {
+                    if has_elements && records.iter().any(|(db, ..)| *db == call.db) {
+                        set.partial.insert(key.into());
+                    }
+                    self.change_unnoticed(|k| k.put_excerpt(key, records));
+                }
                 Some(_) => set.need_whole([key]),
                 None => is_complete = false,
             }

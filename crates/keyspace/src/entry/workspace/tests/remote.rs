@@ -7,6 +7,8 @@ use serde::de::DeserializeOwned;
 
 use super::{Both, Client, SHARDS, args, command, describe, run_on, seeds};
 use crate::batch::{Element, Header, Step};
+use crate::state::keyspace::is_past;
+use crate::state::remote_keys::listings::Listings;
 use crate::{AllKeys, Keyspace, MemoryStamp, RemoteKeys, RemoteRead, RunResult, SlotMap, shard};
 
 /// The size of a [large value](with_large_values).
@@ -241,17 +243,20 @@ fn a_script_that_loops_on_a_guess_makes_few_calls() {
 }
 
 #[test]
-fn a_capture_of_values_needs_only_those_that_it_records() {
-    let mut both = with_large_values();
-    both.run_text("XCFGSET stream{1} CAPTURE * VALUES");
-    both.network().bytes = 0;
-    both.run_text("LMOVE list{1} list{2} LEFT RIGHT; ZMPOP 2 zset{1} zset{2} MIN; SMOVE set{1} set{2} a");
-    assert!(both.network().bytes < 40_000, "{} bytes", both.network().bytes);
-
-    // What remains is small enough to be recorded.
-    both.run_text("LMPOP 2 list{1} list{2} LEFT COUNT 350");
-    both.run_text("LMOVE list{1} list{2} LEFT RIGHT");
-    both.compare();
+fn a_locked_shard_lists_no_key_whose_members_have_all_expired() {
+    let mut both = Both::with_network(1, 16 << 10);
+    both.run_text("HSETEX gone{0} PX 500 FIELDS 1 a 1; HSETEX half{0} PX 500 FIELDS 1 a 1; HSET half{0} b 1");
+    let (mut listings, later_ms) = (Listings::default(), both.time_ms + 1000);
+    for query in [listings.count(0, later_ms).unwrap_err(), listings.matching(0, b"*").unwrap_err()] {
+        let answer = both.shards[0].list_keys(&query, usize::MAX).unwrap();
+        listings.record(query, vec![answer]);
+    }
+    assert_eq!(listings.count(0, later_ms).unwrap().count, 1);
+    let listed = listings.matching(0, b"*").unwrap().keys_from(0);
+    let live = Vec::from_iter(
+        listed.iter().filter(|key| !is_past(key.expire_at_ms, later_ms)).map(|key| &key.key[..4]),
+    );
+    assert_eq!(live, [b"half"]);
 }
 
 #[test]
