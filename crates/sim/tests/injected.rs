@@ -78,12 +78,11 @@ fn chosen(scenarios: &[Scenario]) -> impl Iterator<Item = &Scenario> {
 /// The first seed with which the scenario of a bug catches it. [`prove`] fails if a seed is out of date.
 fn catching_seed(bug: Bug) -> u64 {
     match bug {
-        Bug::TruncatedSuffixReturns => 1,
-        Bug::CachesOutliveSnapshot | Bug::SkipFsync => 2,
-        Bug::TruncateCommitted => 3,
-        Bug::FoundSnapshotNotSynced => 4,
-        Bug::IgnoreFailedFsync => 5,
-        Bug::CommitRecordNotSynced => 6,
+        Bug::TruncatedSuffixReturns | Bug::TruncateCommitted | Bug::RecoveringVotersAwaitOldLeader => 1,
+        Bug::CachesOutliveSnapshot | Bug::ExpiryInvalidatedLate => 1,
+        Bug::SkipFsync => 2,
+        Bug::FoundSnapshotNotSynced | Bug::IgnoreFailedFsync => 4,
+        Bug::SnapshotBeforeLog => 6,
         _ => 0,
     }
 }
@@ -233,7 +232,8 @@ subjects! {
         Bug::SharedLockIgnored | Bug::SharedLockIgnoresExclusive => Promise::ProgramOrder,
         Bug::MovingRangeIsOpen | Bug::DiscardAsksOnlyLogZero => Promise::NoLostAck,
         Bug::StalledLogStopsMessages | Bug::LocalReadBehindMessage => Promise::Messages,
-        Bug::RecoveryTakesAnyCopy => Promise::NoLostAck,
+        // The better copy gets entries that contradict its committed ones.
+        Bug::RecoveryTakesAnyCopy => Promise::Assertions,
         _ => Promise::Heals,
     };
     regions: regions::SCENARIOS, |bug| match bug {

@@ -19,6 +19,40 @@ use super::timelines::skip_to_term;
 use crate::transport::history::HistoryReport;
 use crate::types::{Entry, LogId, Membership, SnapshotMeta, TypeConfig, Vote, log_id, term_of};
 
+/// What this node has stored, as far as it concerns one heartbeat.
+struct OwnLog {
+    /// The term of its entry at the index that the heartbeat names.
+    term_at_previous: Option<u64>,
+    /// Whether it has the named entry.
+    holds_previous: bool,
+    committed: u64,
+    vote_term: u64,
+}
+
+impl OwnLog {
+    /// Keeps a heartbeat of another history from changing the log.
+    fn screen_heartbeat(&self, request: &mut AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
+        let replaces_committed = |previous: LogId| {
+            self.term_at_previous.is_some_and(|term| term != term_of(&previous))
+                && previous.index <= self.committed
+        };
+        // Raft rejects a deposed leader by itself, and the response makes it step down.
+        let is_deposed = self.vote_term > request.vote.leader_id.term;
+        if request.prev_log_id.is_some_and(replaces_committed)
+            && !is_deposed
+            && !is_injected(Bug::HeartbeatTruncatesCommitted)
+        {
+            return Err(io::Error::other("this node has committed another entry at that index"));
+        }
+
+        // Until the logs have matched, the commit index may be of another history. openraft would keep it, and apply it to this one.
+        if !self.holds_previous && !is_injected(Bug::UnmatchedCommitIsKept) {
+            request.leader_commit = None;
+        }
+        Ok(())
+    }
+}
+
 impl RpcServer {
     /// Checks a request without entries, which comes without a history report, and removes a commit index that it cannot verify.
     ///
@@ -26,28 +60,15 @@ impl RpcServer {
     /// If the sender is the second leader of its term, or if Raft would truncate a committed entry. The connection for entries then
     /// compares the histories.
     pub(super) fn check_heartbeat(&self, request: &mut AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
-        let replaces_committed = |previous: LogId| {
-            let own_term = self.log.term_of(self.shard, previous.index);
-            own_term.is_some_and(|term| term != term_of(&previous))
-                && previous.index <= self.history.committed()
+        let (previous, reached) = (request.prev_log_id, commit_index(request));
+        let own = OwnLog {
+            term_at_previous: previous.and_then(|previous| self.log.term_of(self.shard, previous.index)),
+            holds_previous: previous.is_some_and(|previous| holds(&self.log, self.shard, previous)),
+            committed: self.history.committed(),
+            vote_term: self.history.vote().map_or(0, |vote| vote.leader_id.term),
         };
-        // Raft rejects a deposed leader by itself, and the response makes it step down.
-        let is_deposed =
-            || self.history.vote().is_some_and(|own| own.leader_id.term > request.vote.leader_id.term);
-        if request.prev_log_id.is_some_and(replaces_committed)
-            && !is_deposed()
-            && !is_injected(Bug::HeartbeatTruncatesCommitted)
-        {
-            return Err(io::Error::other("this node has committed another entry at that index"));
-        }
-        self.check_sender(request.vote, commit_index(request))?;
-
-        // Until the logs have matched, the commit index may be of another history. openraft would keep it, and apply it to this one.
-        let is_matched = request.prev_log_id.is_some_and(|previous| holds(&self.log, self.shard, previous));
-        if !is_matched && !is_injected(Bug::UnmatchedCommitIsKept) {
-            request.leader_commit = None;
-        }
-        Ok(())
+        own.screen_heartbeat(request)?;
+        self.check_sender(request.vote, reached)
     }
 
     /// Checks a leader that has committed the entries up to the index `reached`. Fails if this node has known another leader in that term.
@@ -149,4 +170,44 @@ fn commit_index(request: &AppendEntriesRequest<TypeConfig>) -> u64 {
 /// are committed. It may cover other entries that are not, which at worst makes a node wait for its leader.
 fn committed_by_report(report: Option<&HistoryReport>) -> u64 {
     report.map_or(0, |report| report.quorum.membership_index.saturating_sub(1))
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_inject::inject;
+
+    use super::*;
+
+    /// Screens a heartbeat of term 3 that names entry 20 of term 2, and returns the commit index that Raft gets.
+    fn screen(term_at_previous: Option<u64>, committed: u64, vote_term: u64) -> io::Result<u64> {
+        let mut request = AppendEntriesRequest {
+            vote: Vote::new_committed(3, 1),
+            prev_log_id: Some(log_id(2, 20)),
+            leader_commit: Some(log_id(3, 30)),
+            entries: Vec::new(),
+        };
+        let own =
+            OwnLog { term_at_previous, holds_previous: term_at_previous == Some(2), committed, vote_term };
+        own.screen_heartbeat(&mut request).map(|()| commit_index(&request))
+    }
+
+    #[test]
+    fn a_heartbeat_replaces_no_committed_entry() {
+        assert!(screen(Some(1), 20, 3).is_err());
+        assert!(screen(Some(1), 19, 3).is_ok(), "the entry is not committed");
+        assert!(screen(Some(1), 20, 4).is_ok(), "Raft deposes the sender");
+
+        let _injected = inject(Some(Bug::HeartbeatTruncatesCommitted));
+        assert!(screen(Some(1), 20, 3).is_ok());
+    }
+
+    #[test]
+    fn the_commit_index_of_a_heartbeat_counts_once_the_logs_match() {
+        assert_eq!(screen(Some(2), 10, 3).unwrap(), 30);
+        assert_eq!(screen(Some(1), 10, 3).unwrap(), 0);
+        assert_eq!(screen(None, 10, 3).unwrap(), 0);
+
+        let _injected = inject(Some(Bug::UnmatchedCommitIsKept));
+        assert_eq!(screen(None, 10, 3).unwrap(), 30);
+    }
 }

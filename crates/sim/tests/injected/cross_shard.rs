@@ -117,11 +117,13 @@ fn read_after_the_commit_record(seed: u64) -> Vec<Violation> {
 fn read_in_a_pipeline_after_the_commit_record(seed: u64) -> Vec<Violation> {
     let mut lab = lab(seed, Settings::default());
     let (a, b, free) = (key_in(1, "a"), key_in(2, "b"), key_in(2, "c"));
-    let (driver, reader) = (lab.connect(1), lab.connect(3));
+    let (driver, reader, monitor) = (lab.connect(1), lab.connect(3), lab.connect(3));
+    // This turns the fast path off, so that the pipeline is gathered.
+    lab.call_unrecorded(monitor, &[b"MONITOR"]);
     lab.delay(1, 3, 50 * MS);
     lab.call_unrecorded(driver, &[b"MSET", a.as_bytes(), b"new", b.as_bytes(), b"new"]);
-    lab.post(reader, &[b"SET", free.as_bytes(), b"1"]);
-    let _done = lab.call_unrecorded(reader, &[b"GET", b.as_bytes()]);
+    lab.post_all(reader, &[&[b"SET", free.as_bytes(), b"1"], &[b"GET", b.as_bytes()]]);
+    let _done = lab.hear(reader);
     let seen = text(lab.hear(reader));
     let mut violations = lab.c.violations().to_vec();
     if seen != "new" {

@@ -8,7 +8,7 @@ use super::{log_if_asked, run};
 use crate::simulation::runbooks::violations;
 
 const SEEDS_MAX: u64 = 1000;
-const FORK_SEED: u64 = 158;
+const FORK_SEED: u64 = 218;
 
 #[allow(clippy::print_stdout, reason = "reports the seed at which the search should start")]
 fn find(bug: Bug, promise: Promise, first: u64) -> u64 {
@@ -76,16 +76,4 @@ fn the_operator_finds_an_older_copy_that_is_a_second_writer() {
 #[ignore = "extended"]
 fn the_operator_finds_backups_that_join_two_histories() {
     find(Bug::BackupTrustsIndex, Promise::Restorable, 2);
-}
-
-#[test]
-#[ignore = "extended"]
-fn the_operator_finds_a_heartbeat_that_truncates_committed_entries() {
-    find(Bug::HeartbeatTruncatesCommitted, Promise::Assertions, 1499);
-}
-
-#[test]
-#[ignore = "extended"]
-fn the_operator_finds_a_commit_index_of_another_history() {
-    find(Bug::UnmatchedCommitIsKept, Promise::Assertions, 2802);
 }

@@ -204,7 +204,12 @@ fn databases_are_swapped(seed: u64) -> Vec<Violation> {
 }
 
 /// The follower keeps running, but is cut off while the document is deleted and the log is compacted.
+/// Whether the old index would outlast the snapshot depends on the timing, so this has several runs.
 fn follower_installs_a_snapshot(seed: u64) -> Vec<Violation> {
+    (3 * seed..3 * seed + 3).flat_map(install_a_snapshot).collect()
+}
+
+fn install_a_snapshot(seed: u64) -> Vec<Violation> {
     let settings = Settings::default().with("snapshot-log-size", "1mb").with("log-keep-size", "64kb");
     let (mut lab, line) = start(seed, settings, &[CREATE, "HSET d:1 color red"]);
     let (mut violations, follower) = (expect_everywhere(&mut lab, 1), lab.roles()[2]);
