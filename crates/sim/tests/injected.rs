@@ -75,11 +75,11 @@ fn chosen(scenarios: &[Scenario]) -> impl Iterator<Item = &Scenario> {
     scenarios.iter().filter(move |(bug, ..)| format!("{bug:?}").contains(&name))
 }
 
-/// The first seed with which the scenario of a bug catches it. [`prove`] fails if a seed is out of date.
+/// A seed with which the scenarios of a bug catch it. [`prove`] fails if a seed is out of date.
 fn catching_seed(bug: Bug) -> u64 {
     match bug {
         Bug::TruncatedSuffixReturns | Bug::TruncateCommitted | Bug::RecoveringVotersAwaitOldLeader => 1,
-        Bug::CachesOutliveSnapshot | Bug::ExpiryInvalidatedLate => 1,
+        Bug::CachesOutliveSnapshot | Bug::ExpiryInvalidatedLate | Bug::RecoveredShardKeepsLocks => 1,
         Bug::SkipFsync => 2,
         Bug::FoundSnapshotNotSynced | Bug::IgnoreFailedFsync => 4,
         Bug::SnapshotBeforeLog => 6,
@@ -107,24 +107,25 @@ fn prove(scenarios: &[Scenario], caught_by: impl Fn(Bug) -> Promise) {
     let mut wrong = Vec::new();
     for (bug, scenario, seeds) in chosen(scenarios) {
         let expected = caught_by(*bug);
-        let mut found = Vec::new();
-        let mut needed = 0;
-        for seed in 0..*seeds {
-            needed = seed + 1;
+        let (mut found, mut tried) = (Vec::new(), Vec::new());
+        let known = catching_seed(*bug);
+        for seed in std::iter::once(known).chain((0..*seeds).filter(|seed| *seed != known)) {
+            tried.push(seed);
             found = run(*scenario, Some(*bug), seed);
             if found.iter().any(|violation| violation.promise == expected) {
                 break;
             }
         }
+        let last = tried[tried.len() - 1];
         let mut names: Vec<String> = found.iter().map(|violation| violation.promise.to_string()).collect();
         names.dedup();
-        println!("| `{bug:?}` | {} | {needed} |", names.join(", "));
+        println!("| `{bug:?}` | {} | {last} |", names.join(", "));
         if found.iter().all(|violation| violation.promise != expected) {
             wrong.push(format!("{bug:?}: {expected} was not seen in {seeds} seeds, but {found:#?}"));
-        } else if needed - 1 != catching_seed(*bug) {
-            wrong.push(format!("catching_seed needs: Bug::{bug:?} => {},", needed - 1));
+        } else if last != known {
+            wrong.push(format!("catching_seed needs: Bug::{bug:?} => {last},"));
         }
-        for seed in 0..needed - 1 {
+        for seed in (0..known).chain(tried.into_iter().skip(1)) {
             let violations = run(*scenario, None, seed);
             if !violations.is_empty() {
                 wrong.push(format!("without {bug:?}, seed {seed}: {violations:#?}"));

@@ -25,7 +25,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     (Bug::MovingRangeIsOpen, keys_are_incremented_while_they_move, 1),
     (Bug::DiscardAsksOnlyLogZero, a_log_is_damaged_while_its_group_has_no_majority, 1),
     (Bug::RecoveryTakesAnyCopy, the_copy_with_the_lower_id_lags, 6),
-    (Bug::RecoveredShardKeepsLocks, the_surviving_copy_lacks_an_abort, 1),
+    (Bug::RecoveredShardKeepsLocks, the_surviving_copy_lacks_an_abort, 4),
     (Bug::RecoverySkipsResync, the_surviving_copy_lacks_a_migration, 1),
     (Bug::RecoveredShardKeepsMovedKeys, the_surviving_copy_lacks_a_migration, 1),
 ];
@@ -63,14 +63,17 @@ impl Scene {
         ask(&mut self.lab, line, command)
     }
 
-    /// A log other than log 0, and two of its nodes whose loss leaves log 0 its majority.
-    fn losable(&self) -> (usize, Vec<usize>, usize) {
+    /// Whether a node is a voter of log 0.
+    fn votes(&self, node: usize) -> bool {
         let voters = self.lab.c.view(1).expect("it runs").voters;
-        let votes = |n: &usize| self.lab.c.member_id(*n).is_some_and(|id| voters.contains(&id));
-        let log =
-            (1..3).min_by_key(|log| self.hosts[*log].iter().filter(|n| votes(n)).count()).expect("two logs");
+        self.lab.c.member_id(node).is_some_and(|id| voters.contains(&id))
+    }
+
+    /// A log that the leader of log 0 does not host, and two of its nodes whose loss leaves log 0 its majority.
+    fn losable(&self) -> (usize, Vec<usize>, usize) {
+        let log = (1..3).find(|log| !self.hosts[*log].contains(&self.hosts[0][0])).expect("no node has both");
         let mut hosts = self.hosts[log].clone();
-        hosts[1..].sort_by_key(votes);
+        hosts[1..].sort_by_key(|n| self.votes(*n));
         (log, hosts[..2].to_vec(), hosts[2])
     }
 
@@ -439,7 +442,8 @@ fn the_surviving_copy_lacks_a_migration(seed: u64) -> Vec<Violation> {
 fn the_surviving_copy_lacks_an_abort(seed: u64) -> Vec<Violation> {
     let mut scene = Scene::new(seed, 6, Settings::default());
     // The survivor will lead log 0 too, and so hear from the gateway node all the time.
-    let log = 3 - scene.losable().0;
+    let voters = |log: &usize| scene.hosts[*log].iter().filter(|n| scene.votes(**n)).count();
+    let log = (1..3).max_by_key(voters).expect("two logs");
     let (lost, survivor) = (scene.hosts[log][..2].to_vec(), scene.hosts[log][2]);
     let (a, b, gateway) = (key_in(log, "a"), key_in(3 - log, "b"), scene.hosts[3 - log][0]);
     let line = scene.lab.connect(gateway);

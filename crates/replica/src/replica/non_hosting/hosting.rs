@@ -14,6 +14,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_local;
 
 use super::messages::{ShardSize, ToHost, ToNonHost};
+use super::queries::Query;
 use super::recorded_replies::Recording;
 use super::remote_requests::RemoteRequests;
 use crate::codec::{decode, encode};
@@ -28,8 +29,8 @@ const KEPT_BYTES_MAX: usize = 16 << 20;
 const KEPT_TTL: Duration = Duration::from_secs(30);
 /// The minimum interval between progress updates that carry nothing else, for a node that waits for them to pass a read index.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(2);
-/// The same for a node that forwards its reads. It is multiplied by the number of subscribers, so that a leader sends no more updates as
-/// the cluster grows.
+/// The same for a node that forwards its reads, and wakes blocked clients by them. It is multiplied by the number of subscribers, so that
+/// a leader sends no more updates as the cluster grows.
 const IDLE_PROGRESS_INTERVAL: Duration = Duration::from_millis(5);
 /// A subscriber with more unread messages is disconnected when memory is short.
 const UNREAD_MAX: usize = 16;
@@ -62,6 +63,8 @@ struct Subscription {
     remote_requests: Rc<RemoteRequests>,
     unsent: Vec<u8>,
     tracks: bool,
+    /// The node has asked about the keys of a blocked cross-shard command. It asks again whenever the shard makes progress.
+    has_blocked_clients: bool,
     /// The last applied index that was reported to the node, and when.
     reported: (u64, Instant),
 }
@@ -83,10 +86,13 @@ impl Subscription {
         self.unsent.extend_from_slice(&encode(message));
     }
 
-    /// When the next progress update may be sent.
-    fn progress_due(&self, state: &Keyspace, subscribers: usize) -> Instant {
-        let waits = self.tracks || !state.level().scales_out;
-        self.reported.1 + if waits { PROGRESS_INTERVAL } else { IDLE_PROGRESS_INTERVAL * subscribers as u32 }
+    /// When the next progress update is due. `None` if there is no progress, or if the node can wait for the next heartbeat.
+    fn progress_due(&self, state: &Keyspace, subscribers: usize) -> Option<Instant> {
+        let interval = match self.tracks || !state.level().scales_out {
+            true => Some(PROGRESS_INTERVAL),
+            false => self.has_blocked_clients.then(|| IDLE_PROGRESS_INTERVAL * subscribers as u32),
+        };
+        interval.filter(|_| self.reported.0 != state.index()).map(|interval| self.reported.1 + interval)
     }
 }
 
@@ -200,8 +206,7 @@ impl Hosting {
     pub(in crate::replica) fn due(&self, state: &Keyspace) -> Option<Instant> {
         self.subscriptions
             .values()
-            .filter(|subscription| subscription.reported.0 != state.index())
-            .map(|subscription| subscription.progress_due(state, self.subscriptions.len()))
+            .filter_map(|subscription| subscription.progress_due(state, self.subscriptions.len()))
             .min()
     }
 
@@ -210,8 +215,7 @@ impl Hosting {
         let subscribers = self.subscriptions.len();
         self.subscriptions.retain(|_, subscription| {
             if subscription.unsent.is_empty()
-                && (subscription.reported.0 == state.index()
-                    || Instant::now() < subscription.progress_due(state, subscribers))
+                && subscription.progress_due(state, subscribers).is_none_or(|due| Instant::now() < due)
             {
                 return true;
             }
@@ -283,6 +287,7 @@ impl Replica {
             remote_requests: remote_requests.clone(),
             unsent: Vec::new(),
             tracks: false,
+            has_blocked_clients: false,
             reported: (index, Instant::now()),
         };
         self.accept_subscription(non_hosting, subscription);
@@ -311,8 +316,10 @@ impl Replica {
                 ToHost::Query(number, query) => {
                     // The response is ordered with the messages of entries.
                     let answer = move || {
+                        let is_for_blocked = matches!(query, Query::MayServe(..));
                         let answer = this.with_keyspace(|state| query.answer(state));
                         this.with_subscription(non_hosting, &remote_requests, |subscription| {
+                            subscription.has_blocked_clients |= is_for_blocked;
                             subscription.push(&ToNonHost::Response(number, answer))
                         });
                     };
