@@ -154,6 +154,12 @@ def test_a_capture_records_what_a_move_leaves_of_a_remote_list_if_that_is_small(
     assert recorded() == node.call("DUMP", far)
 
 
+def test_a_script_that_finds_a_key_of_another_log_counts_no_error(pair):
+    pair.node.call("CONFIG", "RESETSTAT")
+    pair.node.call("EVAL", "return redis.call('INCR', ARGV[1])", 1, f"{pair.here}k", f"{pair.away}k")
+    assert b"errorstat_" not in pair.node.call("INFO", "errorstats")
+
+
 def test_keys_omits_a_deleted_remote_key_without_a_name(pair):
     for node in (pair.node, pair.other):
         node.call("SET", "", "x" * 100_000)

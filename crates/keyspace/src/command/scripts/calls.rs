@@ -6,7 +6,7 @@ use quorate_inject::{Bug, is_injected};
 use quorate_resp::Protocol;
 use quorate_script::{SharedState, put_oversized_reply};
 
-use crate::command::admission::{NOT_FROM_SCRIPTS, Route};
+use crate::command::admission::{NOT_FROM_SCRIPTS, Refusal, Route};
 use crate::command::cost::{Cost, Inputs};
 use crate::command::estimates::compact_search_steps;
 use crate::command::invoke::execute::reject;
@@ -27,6 +27,10 @@ const LINE_STEPS: u64 = 10;
 const GUESS_STEPS: u64 = 200_000;
 /// Its budget also grows with the steps before the guess, so that a long script needs few runs.
 const GUESS_GROWTH: u64 = 5;
+
+/// The error of a call whose script is rolled back and rerouted. No client sees it.
+pub(super) const REROUTED: CommandError =
+    CommandError::fixed("ERR a script has looked up a key that is not here, or not now");
 /// The memory of converting one line of a reply to Lua, beside its bytes.
 const LINE_BYTES: u64 = 32;
 
@@ -127,6 +131,8 @@ pub(super) trait Calls<'a> {
                 self.call_admitted(command, args, reply);
                 reply.set_scanned(reply.scanned() + search_steps);
             }
+            // The script runs again elsewhere, so the statistics count no error.
+            Err(Refusal::Error(error)) if error == REROUTED => reply.error(&error),
             Err(refusal) => reject(&refusal, command, args, CallContext::Script, reply),
         }
     }

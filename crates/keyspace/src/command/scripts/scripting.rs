@@ -11,7 +11,7 @@ use quorate_script::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::calls::{Calls, check_read_only};
+use super::calls::{Calls, REROUTED, check_read_only};
 use super::script_results;
 use crate::command::invoke::context::{LookupStats, ReadCtx, WriteCtx};
 use crate::command::invoke::meter::{CallContext, Meter};
@@ -408,7 +408,7 @@ impl<'a> Calls<'a> for ScriptCalls<'a> {
             return Ok(());
         }
         if self.can_roll_back && self.keyspace.must_reroute(command, args) {
-            return Err(CommandError::fixed("ERR a script has looked up a key that is not here, or not now"));
+            return Err(REROUTED);
         }
         if self.read_only {
             check_read_only(command)?;
