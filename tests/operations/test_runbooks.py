@@ -429,6 +429,8 @@ def slot_migration(page):
         page.section("Move slots manually")
         page.section("Rebalance")
         eventually(lambda: node.status()["slots-to-move"] == 0, "the migrations finish")
+        page.section("Return to one log")
+        assert {shard["log"] for shard in shards(node)} == {0}
     assert not load.errors() and has_keys(node)
     load.assert_kept(node)
     with node.connect() as connection:
@@ -569,13 +571,19 @@ def placement(page):
 
     eventually(is_grouped, "each group has six shards", timeout=180, interval=0.2)
     assert has_keys(one)
+    page.host = 7
+    page.section("Search in a spread cluster")
+    one.call("FT.CREATE", "all", "SCHEMA", "text", "TEXT")
+    one.call("HSET", "document", "text", "hello")
+    eventually(lambda: one.call("FT.SEARCH", "all", "hello", "NOCONTENT") == [1, b"document"], "the reader searches", timeout=90)
+    page.host = 1
 
     page.hosts.reset()
     one, two = page.start_cluster(2)
     fill(one)
     page.host = 3
     page.section("Witnesses")
-    (witness,) = page.servers
+    _reader, witness = page.servers
     group([one, two, witness]).wait_voters(3)
     assert page.quotes("CLUSTERDOWN WITNESS", error_of(witness, "GET", "greeting"))
     eventually(lambda: "quorate_failures_to_spare 1" in http(two, "/metrics")[1], "the witness votes in all shards")

@@ -121,7 +121,8 @@ def test_a_parameter_from_a_file_waits_for_room(two_groups):
     spare = two_groups.add()
     spare.wait_answers()
     eventually(lambda: node.call("QUORATE", "NODE", "REMOVE", 2, timeout=60), "the spare replaces a node", timeout=90)
-    assert sorted(shard["nodes"] for shard in shards(node)) == [[1], [spare.number]]
+    two_groups.nodes[1].kill()
+    eventually(lambda: sorted(shard["nodes"] for shard in shards(node)) == [[1], [spare.number]], "the spare hosts the shard", timeout=60)
 
     node.call("CONFIG", "SET", "maxmemory", "100mb")
     wait_moved(node)
