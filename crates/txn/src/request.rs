@@ -144,7 +144,7 @@ impl Request {
         if input.all.is_some() {
             workspace.mark_all_locked();
         }
-        if shards.iter().all(|shard| answers_calls(shard)) {
+        if shards.iter().all(answers_calls) {
             workspace.offer_listings();
         }
         for number in (0..shards.len()).filter(|_| input.all == Some(AllKeys::Loaded)) {
