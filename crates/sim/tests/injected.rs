@@ -233,8 +233,7 @@ subjects! {
         Bug::SharedLockIgnored | Bug::SharedLockIgnoresExclusive => Promise::ProgramOrder,
         Bug::MovingRangeIsOpen | Bug::DiscardAsksOnlyLogZero => Promise::NoLostAck,
         Bug::StalledLogStopsMessages | Bug::LocalReadBehindMessage => Promise::Messages,
-        // The better copy gets entries that contradict its committed ones.
-        Bug::RecoveryTakesAnyCopy => Promise::Assertions,
+        Bug::RecoveryTakesAnyCopy => Promise::NoLostAck,
         _ => Promise::Heals,
     };
     regions: regions::SCENARIOS, |bug| match bug {

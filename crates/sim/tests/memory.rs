@@ -71,7 +71,7 @@ fn run(seed: u64, policy: &str) -> (u32, u64) {
             if client.ended().is_some() && c.is_running(*n) {
                 *client = c.connect(*n);
             }
-            for _ in 0..4 {
+            for _ in 0..6 {
                 let line = any_line(&mut c);
                 client.send(&line.split(' ').map(str::as_bytes).collect::<Vec<_>>());
             }
@@ -118,7 +118,7 @@ fn replicas_agree_on_what_a_leader_evicts() {
 fn replicas_agree_on_what_is_refused() {
     for seed in 0..3 {
         let (refused, evicted) = run(seed, "noeviction");
-        assert!(refused > 50, "{refused}");
+        assert!(refused > 100, "{refused}");
         assert_eq!(evicted, 0);
     }
 }

@@ -177,7 +177,7 @@ fn a_switchover_with_a_long_log_takes_few_round_trips() {
     regions.insist(1, &["QUORATE", "REGION", "SWITCH", "west"]);
     regions.insist(1, &["SET", "k", "v"]);
     let time = regions.c.now() - begin;
-    assert!(time < 1300 * MS, "{time:?}");
+    assert!(time < 1200 * MS, "{time:?}");
     assert_eq!(regions.finish(), []);
 }
 
