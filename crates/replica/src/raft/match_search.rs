@@ -2,7 +2,7 @@
 //!
 //! openraft finds a follower's match index by binary search, with one round trip per step. Between regions, that takes seconds. So the leader
 //! first asks the follower for the last entry from before its election. A follower that has this entry has all earlier ones too (Raft's Log Matching
-//! Property), and the steps that end before it need no message.
+//! Property), and the steps up to it need no message.
 
 use std::future::{Future, poll_fn};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use quorate_env::Instant;
 use quorate_inject::{Bug, is_injected};
 
 use crate::runtime::adaptive_timeouts;
-use crate::types::{LogId, TypeConfig};
+use crate::types::{LogId, TypeConfig, term_of};
 
 /// How long to wait for openraft's next request. openraft has none if it knows the match index already and has nothing to send.
 const REQUEST_WAIT: Duration = Duration::from_millis(200);
@@ -54,7 +54,9 @@ impl MatchSearch {
         };
         // Between two steps, openraft sends the commit index in a request without entries. A later request carries it again.
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-        let Some(last) = last.filter(|last| *last < self.end) else {
+        // An entry of the leader's own term counts for the commit index, so only the connection for entries may acknowledge it.
+        let is_inherited = term_of(&self.end) < request.vote.leader_id.term;
+        let Some(last) = last.filter(|last| *last < self.end || is_inherited && *last == self.end) else {
             return Step::Ended(Some(request));
         };
         if self.confirmed_at.is_none() {
