@@ -416,6 +416,8 @@ fn the_copy_with_the_lower_id_lags(seed: u64) -> Vec<Violation> {
     nodes.sort_by_key(|n| scene.lab.c.member_id(*n).map(|id| (!voters.contains(&id), id)));
     scene.lab.isolate(nodes[3]);
     assert_eq!(text(scene.ask(nodes[4], "SET k kept")), "OK");
+    // The read must come first: an assertion of openraft fails when entries of the shorter log reach the longer one.
+    scene.lab.delay(nodes[3], nodes[4], 50 * MS);
     scene.recover(nodes[3], &nodes[..3]);
     let seen = text(scene.ask(nodes[3], "GET k"));
     violation(seen == "kept", Promise::NoLostAck, format!("a write on a surviving copy is now {seen:?}"))
