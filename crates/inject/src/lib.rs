@@ -293,7 +293,7 @@ bugs! {
     SecondLeaderIsFollowed,
     /// A heartbeat whose previous entry conflicts truncates committed entries before the histories are compared (R5).
     HeartbeatTruncatesCommitted,
-    /// A node keeps the commit index from the heartbeat of a leader that has another history (R5).
+    /// A follower keeps a commit index beyond the entries that it shares with the leader (R5).
     UnmatchedCommitIsKept,
     /// A member that recognizes an older copy refuses it, but does not report that to the copy (R5).
     CopyIsNotInformed,

@@ -45,16 +45,26 @@ impl OwnLog {
             return Err(io::Error::other("this node has committed another entry at that index"));
         }
 
-        // Until the logs have matched, the commit index may be of another history. openraft would keep it, and apply it to this one.
-        if !self.holds_previous && !is_injected(Bug::UnmatchedCommitIsKept) {
-            request.leader_commit = None;
-        }
+        limit_commit(request, self.holds_previous);
         Ok(())
     }
 }
 
+/// Limits the commit index of a request to the entries that this log is known to share with the leader's, and returns the last of them.
+///
+/// openraft keeps a higher index for the rest of the term. If a reverted node leads that term again, the index would commit the entries
+/// of its new history before a majority has them.
+fn limit_commit(request: &mut AppendEntriesRequest<TypeConfig>, matches: bool) -> Option<LogId> {
+    let end = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
+    let shared = end.filter(|_| matches);
+    if !is_injected(Bug::UnmatchedCommitIsKept) {
+        request.leader_commit = request.leader_commit.min(shared);
+    }
+    shared
+}
+
 impl RpcServer {
-    /// Checks a request without entries, which comes without a history report, and removes a commit index that it cannot verify.
+    /// Checks a request without entries, which comes without a history report, and limits its commit index.
     ///
     /// # Errors
     /// If the sender is the second leader of its term, or if Raft would truncate a committed entry. The connection for entries then
@@ -69,6 +79,17 @@ impl RpcServer {
         };
         own.screen_heartbeat(request)?;
         self.check_sender(request.vote, reached)
+    }
+
+    /// Limits the commit index of a request on the connection for entries. `shared` is the result for the previous request, whose entries
+    /// may not be in the log yet.
+    pub(super) fn limit_streamed_commit(
+        &self,
+        request: &mut AppendEntriesRequest<TypeConfig>,
+        shared: Option<LogId>,
+    ) -> Option<LogId> {
+        let is_held = |previous| Some(previous) == shared || holds(&self.log, self.shard, previous);
+        limit_commit(request, request.prev_log_id.is_none_or(is_held))
     }
 
     /// Checks a leader that has committed the entries up to the index `reached`. Fails if this node has known another leader in that term.

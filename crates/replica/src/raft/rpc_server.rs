@@ -574,7 +574,7 @@ impl RpcServer {
         W: AsyncWrite + Unpin + Send,
     {
         let leader = self.read_history(from, &mut reader).await?;
-        let mut sender = None;
+        let (mut sender, mut shared) = (None, None);
         let (tx, rx) = mpsc::channel(64);
         let input = futures_util::stream::unfold(rx, |mut rx| async { rx.recv().await.map(|r| (r, rx)) });
         let mut output = Box::pin(self.raft.stream_append(Box::pin(input.fuse())));
@@ -627,6 +627,7 @@ impl RpcServer {
                         self.check_replicating_sender(request.vote, leader.as_ref()).await?;
                     }
                     self.check_missing_entries(&request, count as usize, leader.as_ref());
+                    shared = self.limit_streamed_commit(&mut request, shared);
                     room.send(request);
                 }
             }

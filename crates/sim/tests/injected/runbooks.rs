@@ -77,15 +77,3 @@ fn the_operator_finds_an_older_copy_that_is_a_second_writer() {
 fn the_operator_finds_backups_that_join_two_histories() {
     find(Bug::BackupTrustsIndex, Promise::Restorable, 2);
 }
-
-#[test]
-#[ignore = "extended"]
-fn the_operator_finds_a_heartbeat_that_truncates_committed_entries() {
-    find(Bug::HeartbeatTruncatesCommitted, Promise::Assertions, 1499);
-}
-
-#[test]
-#[ignore = "extended"]
-fn the_operator_finds_a_commit_index_of_another_history() {
-    find(Bug::UnmatchedCommitIsKept, Promise::Assertions, 2802);
-}

@@ -27,8 +27,8 @@ fn a_heartbeat_replaces_no_committed_entry() {
 }
 
 #[test]
-fn the_commit_index_of_a_heartbeat_counts_once_the_logs_match() {
-    assert_eq!(screen(Some(2), 10, 3).unwrap(), 30);
+fn the_commit_index_of_a_heartbeat_ends_at_the_entry_that_matches() {
+    assert_eq!(screen(Some(2), 10, 3).unwrap(), 20);
     assert_eq!(screen(Some(1), 10, 3).unwrap(), 0);
     assert_eq!(screen(None, 10, 3).unwrap(), 0);
 

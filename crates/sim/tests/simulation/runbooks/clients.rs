@@ -40,6 +40,8 @@ pub(super) struct Client {
     timeline: TimelineId,
     /// When the request was sent, or when the next one is due.
     time: Duration,
+    /// It sends no further request.
+    is_paused: bool,
 }
 
 fn send(connection: &mut SimClient, lines: &str) {
@@ -52,7 +54,7 @@ impl Operator {
     pub(super) fn drive_client(&mut self, n: usize) {
         let (now, client) = (self.now(), &mut self.hosts[n].client);
         let (Some(request), Some(connection)) = (client.request, &mut client.connection) else {
-            if now >= client.time && self.is_serving(n) {
+            if now >= client.time && !client.is_paused && self.is_serving(n) {
                 let request =
                     if self.one_in(12) { Request::Session } else { Request::Write(self.history.next_id()) };
                 self.send_request(n, request);
@@ -74,6 +76,16 @@ impl Operator {
             }
             _ => {}
         }
+    }
+
+    #[cfg(test)]
+    pub(super) fn pause_clients(&mut self, hosts: &[usize]) {
+        hosts.iter().for_each(|n| self.hosts[*n].client.is_paused = true);
+    }
+
+    #[cfg(test)]
+    pub(super) fn resume_clients(&mut self, hosts: &[usize]) {
+        hosts.iter().for_each(|n| self.hosts[*n].client.is_paused = false);
     }
 
     fn send_request(&mut self, n: usize, request: Request) {

@@ -56,6 +56,8 @@ proofs! {
     a_reverted_founder_does_not_start_its_log_again,
     the_only_voter_of_a_copy_waits_once_it_has_met_a_later_leader,
     a_term_with_two_leaders_crashes_no_node,
+    a_heartbeat_truncates_no_committed_entry,
+    a_follower_keeps_no_commit_index_of_another_history,
     a_node_keeps_the_writes_that_a_reverted_majority_lacks,
     a_snapshot_does_not_replace_another_history,
     a_follower_takes_a_lost_summary_from_its_leader,
@@ -448,6 +450,81 @@ fn a_term_with_two_leaders_crashes_no_node(prove: Proof) {
         }
     };
     prove(has_no_writes, &[Bug::SecondLeaderIsFollowed]);
+}
+
+impl Operator {
+    /// Hands the leadership to a host, which starts a term without a restart.
+    fn fail_over_to(&mut self, n: usize) {
+        let (id, _) = self.hosts[n].member.expect("it has joined");
+        self.call(n, &format!("QUORATE FAILOVER {id}")).expect("a majority runs");
+    }
+}
+
+fn a_heartbeat_truncates_no_committed_entry(prove: Proof) {
+    let scenario = || {
+        // The term of the cluster must not be below the one in which the copy elects itself.
+        let mut it = cluster(3, 0, &[]);
+        it.fail_over_to(2);
+        it.fail_over_to(1);
+
+        // Without new entries the leader sends only heartbeats, which name the last entry that node 0 has acknowledged.
+        it.pause_clients(&[0, 1, 2]);
+        it.run_for(2 * SECOND);
+        let acknowledged = it.view(0).expect("it runs").last;
+
+        it.hosts[0].copies.truncate(1);
+        it.revert_to_last_copies(&[0]);
+        it.cut_off(&[0], true);
+        it.start(0);
+        it.run_for(SECOND);
+        while it.view(0).expect("it runs").committed <= acknowledged {
+            it.call(0, "INCR n").expect("the copy is its only voter");
+        }
+
+        it.cut_off(&[], true);
+        it.run_for(2 * SECOND);
+        it.resume_clients(&[1]);
+        it.assert_stops(0, 1);
+    };
+    prove(scenario, &[Bug::HeartbeatTruncatesCommitted]);
+}
+
+fn a_follower_keeps_no_commit_index_of_another_history(prove: Proof) {
+    /// One node leads the same term in two histories, and the follower has a message of the first, but none of its entries.
+    /// Returns the leader and the follower, unless another node or term has won the second election.
+    fn try_to_lead_twice(delay: u32) -> Option<(Operator, usize, usize)> {
+        let mut it = cluster(3, 0, &[]);
+        let [old, leader, follower] = it.leader_first();
+        it.kill(follower);
+        it.run_for(delay * 20 * MS);
+        it.copy_volumes(&[old, leader]);
+        it.run_for(10 * SECOND);
+        it.fail_over_to(leader);
+        let term = it.view(leader)?.term;
+
+        it.start(follower);
+        it.run_in_small_steps_until(|it| it.view(follower).is_some_and(|view| view.term == term));
+        it.revert_to_last_copies(&[old, leader]);
+        it.cut_off(&[follower], true);
+        it.restart(&[old, leader]);
+        it.next_write(leader);
+        it.view(leader)
+            .is_some_and(|view| view.is_leader && view.term == term)
+            .then_some((it, leader, follower))
+    }
+
+    let scenario = || {
+        let (mut it, leader, follower) = (0..12).find_map(try_to_lead_twice).expect("some delay fits");
+        it.cut_off(&[], true);
+        it.next_write(follower);
+
+        let _client = it.send_command(leader, "SET k v");
+        let committed = |it: &Operator, n| it.view(n).expect("it runs").committed;
+        let before = committed(&it, leader);
+        it.run_in_small_steps_until(|it| committed(it, follower) > before);
+        assert!(committed(&it, follower) <= committed(&it, leader), "{}", it.describe());
+    };
+    prove(scenario, &[Bug::UnmatchedCommitIsKept]);
 }
 
 /// Writes and saves until the logs of these hosts no longer have their current entries.
