@@ -55,8 +55,8 @@ impl MatchSearch {
         // Between two steps, openraft sends the commit index in a request without entries. A later request carries it again.
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
         // An entry of the leader's own term counts for the commit index, so only the connection for entries may acknowledge it.
-        let is_inherited = term_of(&self.end) < request.vote.leader_id.term;
-        let Some(last) = last.filter(|last| *last < self.end || is_inherited && *last == self.end) else {
+        let is_confirmed = |last: &LogId| *last <= self.end && term_of(last) < request.vote.leader_id.term;
+        let Some(last) = last.filter(is_confirmed) else {
             return Step::Ended(Some(request));
         };
         if self.confirmed_at.is_none() {

@@ -5,7 +5,8 @@
 //!
 //! - A node is the only voter in its log, although the cluster has had other voters since. Its own vote would elect it. It becomes a
 //!   distrusted [recovering voter](super::recovering_voter), which never elects itself alone.
-//! - A voter has forgotten its vote, so one term has two leaders. openraft cannot order their votes.
+//! - A voter has forgotten its vote, so one term has two leaders, or the same one twice. openraft cannot order their votes or
+//!   their entries.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -23,19 +24,25 @@ use crate::types::{Entry, LogId, Membership, SnapshotMeta, TypeConfig, Vote, log
 struct OwnLog {
     /// The term of its entry at the index that the heartbeat names.
     term_at_previous: Option<u64>,
-    /// Whether it has the named entry.
-    holds_previous: bool,
+    /// The last entry that it has compacted.
+    purged: Option<LogId>,
     committed: u64,
     vote_term: u64,
 }
 
 impl OwnLog {
+    /// Whether this log has had the entry that a heartbeat names. `None` if it ends before that index.
+    fn matches(&self, previous: LogId) -> Option<bool> {
+        // Terms never decrease along a log, which is all that is known of a compacted entry.
+        let compacted = self.purged.filter(|purged| previous.index <= purged.index);
+        let stored = self.term_at_previous.map(|term| term == term_of(&previous));
+        stored.or(compacted.map(|purged| previous <= purged))
+    }
+
     /// Keeps a heartbeat of another history from changing the log.
     fn screen_heartbeat(&self, request: &mut AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
-        let replaces_committed = |previous: LogId| {
-            self.term_at_previous.is_some_and(|term| term != term_of(&previous))
-                && previous.index <= self.committed
-        };
+        let matches = request.prev_log_id.and_then(|previous| self.matches(previous));
+        let replaces_committed = |previous: LogId| matches == Some(false) && previous.index <= self.committed;
         // Raft rejects a deposed leader by itself, and the response makes it step down.
         let is_deposed = self.vote_term > request.vote.leader_id.term;
         if request.prev_log_id.is_some_and(replaces_committed)
@@ -45,7 +52,7 @@ impl OwnLog {
             return Err(io::Error::other("this node has committed another entry at that index"));
         }
 
-        limit_commit(request, self.holds_previous);
+        limit_commit(request, matches == Some(true));
         Ok(())
     }
 }
@@ -63,6 +70,20 @@ fn limit_commit(request: &mut AppendEntriesRequest<TypeConfig>, matches: bool) -
     shared
 }
 
+/// Whether a request conflicts with a log that ends with an entry of the sender's own term. A leader never replaces its entries, so the
+/// sender leads that term for the second time. openraft would take the new entries for flushed, because the replaced ones were.
+fn replaces_own_entries(
+    request: &AppendEntriesRequest<TypeConfig>,
+    last: LogId,
+    term_at: impl Fn(u64) -> Option<u64>,
+) -> bool {
+    let named = request.prev_log_id.iter().chain(request.entries.iter().map(|entry| &entry.log_id));
+    let conflicts = |id: &LogId| term_at(id.index).is_some_and(|term| term != term_of(id));
+    term_of(&last) == request.vote.leader_id.term
+        && named.take_while(|id| id.index <= last.index).any(conflicts)
+        && !is_injected(Bug::SecondLeaderIsFollowed)
+}
+
 impl RpcServer {
     /// Checks a request without entries, which comes without a history report, and limits its commit index.
     ///
@@ -73,12 +94,35 @@ impl RpcServer {
         let (previous, reached) = (request.prev_log_id, commit_index(request));
         let own = OwnLog {
             term_at_previous: previous.and_then(|previous| self.log.term_of(self.shard, previous.index)),
-            holds_previous: previous.is_some_and(|previous| holds(&self.log, self.shard, previous)),
+            purged: self.log.state(self.shard).purged.map(|(index, term)| log_id(term, index)),
             committed: self.history.committed(),
             vote_term: self.history.vote().map_or(0, |vote| vote.leader_id.term),
         };
         own.screen_heartbeat(request)?;
+        self.check_truncation(request)?;
         self.check_sender(request.vote, reached)
+    }
+
+    /// Fails if a request would replace entries that its sender has created in its current term.
+    fn check_truncation(&self, request: &AppendEntriesRequest<TypeConfig>) -> io::Result<()> {
+        let last = self.log.state(self.shard).last.map(|(index, term)| log_id(term, index));
+        let term_at = |index| self.log.term_of(self.shard, index);
+        if last.is_some_and(|last| replaces_own_entries(request, last, term_at)) {
+            return Err(io::Error::other("this node has other entries of the same leader and term"));
+        }
+        Ok(())
+    }
+
+    /// The same on the connection for entries. This node can follow such a leader only in a later term, and so causes an election.
+    pub(super) async fn check_streamed_truncation(
+        &self,
+        request: &AppendEntriesRequest<TypeConfig>,
+    ) -> io::Result<()> {
+        let checked = self.check_truncation(request);
+        if checked.is_err() {
+            skip_to_term(&self.raft, request.vote.leader_id.term + 1).await;
+        }
+        checked
     }
 
     /// Limits the commit index of a request on the connection for entries. `shared` is the result for the previous request, whose entries

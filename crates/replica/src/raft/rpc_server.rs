@@ -626,6 +626,7 @@ impl RpcServer {
                     if sender.replace(request.vote) != Some(request.vote) {
                         self.check_replicating_sender(request.vote, leader.as_ref()).await?;
                     }
+                    self.check_streamed_truncation(&request).await?;
                     self.check_missing_entries(&request, count as usize, leader.as_ref());
                     shared = self.limit_streamed_commit(&mut request, shared);
                     room.send(request);

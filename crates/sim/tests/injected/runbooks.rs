@@ -26,13 +26,13 @@ fn find(bug: Bug, promise: Promise, first: u64) -> u64 {
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_a_lost_log_tail() {
-    find(Bug::LostTailIsTrusted, Promise::NoLostAck, 162);
+    find(Bug::LostTailIsTrusted, Promise::NoLostAck, 176);
 }
 
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_a_takeover_that_does_nothing() {
-    find(Bug::TakeoverTrustsLocalRole, Promise::TokensGrow, 42);
+    find(Bug::TakeoverTrustsLocalRole, Promise::TokensGrow, 81);
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn the_operator_finds_a_removal_that_defeats_the_arbiter() {
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_nodes_that_serve_after_they_were_given_up() {
-    find(Bug::RecoveryFencesNobody, Promise::OneWriter, 1);
+    find(Bug::RecoveryFencesNobody, Promise::OneWriter, 4);
 }
 
 #[test]
@@ -63,17 +63,17 @@ fn a_fork_repeats_no_token() {
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_an_older_copy_that_votes_after_a_restart() {
-    find(Bug::RestartForgetsRefusal, Promise::NoLostAck, 5);
+    find(Bug::RestartForgetsRefusal, Promise::NoLostAck, 9);
 }
 
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_an_older_copy_that_is_a_second_writer() {
-    find(Bug::CopyIsNotInformed, Promise::OneWriter, 63);
+    find(Bug::CopyIsNotInformed, Promise::OneWriter, 342);
 }
 
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_backups_that_join_two_histories() {
-    find(Bug::BackupTrustsIndex, Promise::Restorable, 2);
+    find(Bug::BackupTrustsIndex, Promise::Restorable, 12);
 }

@@ -461,9 +461,9 @@ impl Operator {
 }
 
 fn a_heartbeat_truncates_no_committed_entry(prove: Proof) {
-    let scenario = || {
+    fn scenario(has_compacted: bool) {
         // The term of the cluster must not be below the one in which the copy elects itself.
-        let mut it = cluster(3, 0, &[]);
+        let mut it = cluster(3, 0, &SHORT_LOGS);
         it.fail_over_to(2);
         it.fail_over_to(1);
 
@@ -480,13 +480,19 @@ fn a_heartbeat_truncates_no_committed_entry(prove: Proof) {
         while it.view(0).expect("it runs").committed <= acknowledged {
             it.call(0, "INCR n").expect("the copy is its only voter");
         }
+        if has_compacted {
+            compact(&mut it, &[0]);
+        }
 
+        let committed = it.view(0).expect("it runs").committed;
         it.cut_off(&[], true);
         it.run_for(2 * SECOND);
+        assert!(it.view(0).is_none_or(|view| view.committed >= committed), "{}", it.describe());
         it.resume_clients(&[1]);
         it.assert_stops(0, 1);
-    };
-    prove(scenario, &[Bug::HeartbeatTruncatesCommitted]);
+    }
+    prove(|| scenario(false), &[Bug::HeartbeatTruncatesCommitted]);
+    prove(|| scenario(true), &[Bug::HeartbeatTruncatesCommitted]);
 }
 
 fn a_follower_keeps_no_commit_index_of_another_history(prove: Proof) {
