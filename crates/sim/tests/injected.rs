@@ -80,6 +80,7 @@ fn catching_seed(bug: Bug) -> u64 {
     match bug {
         Bug::TruncatedSuffixReturns | Bug::TruncateCommitted | Bug::RecoveringVotersAwaitOldLeader => 1,
         Bug::CachesOutliveSnapshot | Bug::ExpiryInvalidatedLate | Bug::RecoveredShardKeepsLocks => 1,
+        Bug::CommitRecordNotSynced | Bug::RegionWaitSkipsFsync | Bug::SharedLockIgnored => 1,
         Bug::SkipFsync => 2,
         Bug::FoundSnapshotNotSynced | Bug::IgnoreFailedFsync => 4,
         Bug::SnapshotBeforeLog => 6,

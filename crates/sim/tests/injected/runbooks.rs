@@ -38,7 +38,7 @@ fn the_operator_finds_a_takeover_that_does_nothing() {
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_a_removal_that_defeats_the_arbiter() {
-    find(Bug::RemovalIgnoresTimeline, Promise::OneWriter, 378);
+    find(Bug::RemovalIgnoresTimeline, Promise::OneWriter, 396);
 }
 
 #[test]
@@ -69,7 +69,7 @@ fn the_operator_finds_an_older_copy_that_votes_after_a_restart() {
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_an_older_copy_that_is_a_second_writer() {
-    find(Bug::CopyIsNotInformed, Promise::OneWriter, 342);
+    find(Bug::CopyIsNotInformed, Promise::OneWriter, 589);
 }
 
 #[test]
