@@ -26,7 +26,9 @@ use crate::transport::regions::{Announcement, NodeReport, RegionRequest, RegionR
 use crate::transport::{Dialer, JOIN_BYTES_MAX, Keyring, join_rpc};
 use crate::types::{Member, NodeId, Vote, term_of};
 
-/// The cluster version of the last batch in a log, which a node without a leader has not applied. The oldest version if there is none.
+/// The cluster version at the end of a log, which a node without a leader has not applied. The oldest version if the log has no batch.
+///
+/// The last batch may have an older one, because a leader that has restarted proposes with the version that it has replayed so far.
 pub(crate) fn logged_level(log: &Log, shard: ShardId) -> u16 {
     let last = log.state(shard).last.map_or(0, |(index, _)| index);
     let level_at = |index: u64| {
@@ -34,7 +36,19 @@ pub(crate) fn logged_level(log: &Log, shard: ShardId) -> u16 {
         let header = parse_header(&entry.payload).ok().filter(|_| entry.kind == EntryKind::Batch as u8)?;
         Some(header.semantics).filter(|level| level::is_known(*level))
     };
-    (1..=last).rev().take(BLANK_ENTRIES_MAX as usize).find_map(level_at).unwrap_or(level::OLDEST)
+    highest_level((1..=last).rev().take(BLANK_ENTRIES_MAX as usize).filter_map(level_at))
+}
+
+/// The highest of these cluster versions. It stops at the newest one, because each takes a read from the disk.
+fn highest_level(levels: impl Iterator<Item = u16>) -> u16 {
+    let mut highest = level::OLDEST;
+    for found in levels {
+        highest = highest.max(found);
+        if highest == level::NEWEST {
+            break;
+        }
+    }
+    highest
 }
 
 /// See [`Consensus::skip_to_term`].
@@ -229,5 +243,16 @@ impl Consensus {
         // It has acknowledged nothing on this timeline.
         self.trust.mark_trusted();
         Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_batch_of_a_restarted_leader_does_not_lower_the_logged_version() {
+        assert_eq!(highest_level([level::OLDEST, 8, 7].into_iter()), 8);
+        assert_eq!(highest_level(std::iter::empty()), level::OLDEST);
     }
 }
