@@ -33,9 +33,14 @@ impl Operator {
         // Only a start shows whether a node survives its damage.
         damaged.iter().for_each(|n| self.kill(*n));
         let mut healed = self.wait_until_healed();
-        if healed.is_none()
-            && damaged.iter().any(|n| self.is_needed_for_majority(*n) || self.is_needed_after_power_loss(*n))
-        {
+        // A node that has stopped as an older copy refuses to start, too.
+        let refusing = self.hosts_where(|host| host.is_superseded && !host.is_retired);
+        let needs_recovery = |this: &Self| {
+            damaged.iter().any(|n| this.is_needed_for_majority(*n) || this.is_needed_after_power_loss(*n))
+                || !this.history.may_need_recovery()
+                    && refusing.iter().any(|n| this.is_needed_after_power_loss(*n))
+        };
+        if healed.is_none() && needs_recovery(self) {
             if !self.recover_directory(&self.active()) {
                 self.restore();
             }

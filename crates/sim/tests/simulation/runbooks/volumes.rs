@@ -50,8 +50,14 @@ fn start_count(cluster: &Cluster) -> u64 {
     cluster.consensus().identity().start()
 }
 
+/// The writes that each copy has, and that were acknowledged by then. The entry of a pending write may have had no effect: if it meets
+/// a lock, the write is proposed again.
 fn writes_in_all(copies: &[(usize, Rc<VolumeCopy>)]) -> BTreeSet<WriteId> {
-    copies.iter().map(|(_, copy)| copy.writes.clone()).reduce(|all, next| &all & &next).unwrap_or_default()
+    copies
+        .iter()
+        .map(|(_, copy)| &copy.writes - &copy.pending)
+        .reduce(|all, next| &all & &next)
+        .unwrap_or_default()
 }
 
 impl Operator {
