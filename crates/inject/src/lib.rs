@@ -295,6 +295,8 @@ bugs! {
     HeartbeatTruncatesCommitted,
     /// A follower keeps a commit index beyond the entries that it shares with the leader (R5).
     UnmatchedCommitIsKept,
+    /// A reverted node takes its own vote of a forgotten term from a response, and leads that term without an election (R5).
+    ForgottenTermIsResumed,
     /// A member that recognizes an older copy refuses it, but does not report that to the copy (R5).
     CopyIsNotInformed,
     /// A node follows a leader whose log lacks entries that the node knows to be committed.

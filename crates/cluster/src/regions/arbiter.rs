@@ -62,13 +62,14 @@ return 0";
 
 /// Arguments: timeline, region, and optionally a node to record as removed. Returns 0, or why the region may not act as the primary.
 ///
-/// A removal gives up the entries of that node, which a restored primary region may lack.
+/// A removal gives up the entries of that node, which a restored primary region may lack. They may be of a later timeline that the node has lost.
 const CONFIRM: &str = "\
 local timeline, region = unpack(redis.call('HMGET', KEYS[1], 'timeline', 'claimed-by'))
 if timeline and tonumber(timeline) > tonumber(ARGV[1]) and region ~= ARGV[2] then
   return 'the arbiter knows of a later takeover, so this region is no longer the primary'
 end
 if ARGV[3] then redis.call('HSET', KEYS[1], 'removed:' .. ARGV[3], 'on ' .. ARGV[1], 'stored', '0') end
+if ARGV[3] and timeline == ARGV[1] then redis.call('HSET', KEYS[1], 'stored-on', timeline) end
 return 0";
 
 /// The refusal of a claim that another node of the region may still make.

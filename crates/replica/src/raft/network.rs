@@ -15,8 +15,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use quorate_env::Instant;
 use quorate_inject::{Bug, is_injected};
@@ -29,6 +29,7 @@ use super::history::History;
 use super::leader_lease::Announced;
 use super::learner_sync::LearnerSync;
 use super::match_search::{MatchSearch, Step};
+use super::revert_checks::disown_forgotten_vote;
 use crate::codec::{decode, encode, v5};
 use crate::runtime::adaptive_timeouts::{self, RaftClock};
 use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore, Verifier};
@@ -165,6 +166,14 @@ impl UnprocessedSends {
     }
 }
 
+/// The response to an append request that had the vote `own`, as openraft may see it.
+fn screen_result(mut result: StreamAppendResult<TypeConfig>, own: Vote) -> StreamAppendResult<TypeConfig> {
+    if let Err(StreamAppendError::HigherVote(vote)) = &mut result {
+        disown_forgotten_vote(vote, own);
+    }
+    result
+}
+
 fn unreachable(e: &io::Error) -> RPCError<TypeConfig> {
     RPCError::Unreachable(Unreachable::new(e))
 }
@@ -200,6 +209,9 @@ impl PeerClient {
         request: VoteRequest<TypeConfig>,
         is_pre_vote: bool,
     ) -> Rpc<VoteResponse<TypeConfig>> {
+        // A pre-vote is for the next term.
+        let own =
+            Vote::new(request.vote.leader_id.term - u64::from(is_pre_vote), request.vote.leader_id.voted_for);
         let identity = self.peers.identity();
         let request = if exchanges_reports(identity, identity.max_level_of(self.target)) {
             Request::Campaign {
@@ -211,7 +223,10 @@ impl PeerClient {
             Request::for_vote(request, is_pre_vote)
         };
         match self.call(request).await? {
-            Response::Vote(response) => Ok(response),
+            Response::Vote(mut response) => {
+                disown_forgotten_vote(&mut response.vote, own);
+                Ok(response)
+            }
             other => Err(unexpected(other)),
         }
     }
@@ -239,7 +254,7 @@ impl PeerClient {
                 () = again => continue,
             };
             return match answer {
-                Response::Append(result) => Ok(result),
+                Response::Append(result) => Ok(screen_result(result, request.vote)),
                 other => Err(unexpected(other)),
             };
         }
@@ -399,7 +414,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             biased;
             closed = &mut cancel => Err(StreamingError::Closed(closed)),
             result = transfer => match result {
-                Ok(vote) => Ok(SnapshotResponse::new(vote)),
+                Ok(mut theirs) => {
+                    disown_forgotten_vote(&mut theirs, vote);
+                    Ok(SnapshotResponse::new(theirs))
+                }
                 Err(e) => Err(StreamingError::Unreachable(Unreachable::new(&e))),
             },
         }
@@ -417,8 +435,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 /// An append message that awaits its response.
 struct InFlight {
     sent: Instant,
-    /// The term of the leader that sent it.
-    term: u64,
+    /// The vote of the leader that sent it.
+    vote: Vote,
     /// The timeout of the response.
     timeout: Duration,
 }
@@ -476,9 +494,9 @@ where
                 let mut next = Some(message?.ok_or(io::ErrorKind::UnexpectedEof)?);
                 while let Some(message) = next {
                     let to = outstanding.pop_front().ok_or(io::ErrorKind::InvalidData)?;
-                    let result = decode_append_reply(&message)?;
+                    let result = screen_result(decode_append_reply(&message)?, to.vote);
                     if let Ok(Some(last)) = &result {
-                        note(to.term, last.index)?;
+                        note(to.vote.leader_id.term, last.index)?;
                     }
                     let is_refused = result.is_err();
                     if answers.send(Ok(result)).await.is_err() || is_refused {
@@ -521,8 +539,7 @@ where
         let max_wait = STALL_TIMEOUT + Duration::from_nanos(writer.buffered_bytes() as u64 * NS_PER_BYTE);
         let sent = Instant::now();
         unprocessed.push(adaptive_timeouts::now());
-        let term = send.vote.leader_id().term;
-        outstanding.push_back(InFlight { sent, term, timeout: max_wait });
+        outstanding.push_back(InFlight { sent, vote: send.vote, timeout: max_wait });
         quorate_env::timeout(max_wait, writer.flush()).await.map_err(|_| io::ErrorKind::TimedOut)??;
         if is_injected(Bug::AcknowledgeBeforeMajority) {
             let last = send.entries.last().map(|e| e.log_id).or(send.prev_log_id);

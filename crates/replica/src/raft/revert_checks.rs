@@ -1,12 +1,13 @@
-//! Checks a leader's messages for signs of a reverted data directory, before Raft sees them (R5).
+//! Checks Raft's messages for signs of a reverted data directory, before Raft sees them (R5).
 //!
-//! [`history`](super::history) finds logs that contradict each other, and no heartbeat may truncate a log before it does. Two
+//! [`history`](super::history) finds logs that contradict each other, and no heartbeat may truncate a log before it does. Three
 //! effects of a revert need no contradiction:
 //!
 //! - A node is the only voter in its log, although the cluster has had other voters since. Its own vote would elect it. It becomes a
 //!   distrusted [recovering voter](super::recovering_voter), which never elects itself alone.
 //! - A voter has forgotten its vote, so one term has two leaders, or the same one twice. openraft cannot order their votes or
 //!   their entries.
+//! - A response has a vote for this node in a term that it has forgotten.
 
 use std::io;
 use std::sync::atomic::Ordering;
@@ -82,6 +83,17 @@ fn replaces_own_entries(
     term_of(&last) == request.vote.leader_id.term
         && named.take_while(|id| id.index <= last.index).any(conflicts)
         && !is_injected(Bug::SecondLeaderIsFollowed)
+}
+
+/// Anonymizes a vote in a response that is for this node in a term after that of `own`, its vote. A reverted node has forgotten that term.
+///
+/// openraft would take the vote for its own. It would lead the later term without an election, or go on with the campaign of the earlier one.
+pub(super) fn disown_forgotten_vote(vote: &mut Vote, own: Vote) {
+    let is_forgotten =
+        vote.leader_id.voted_for == own.leader_id.voted_for && vote.leader_id.term > own.leader_id.term;
+    if is_forgotten && !is_injected(Bug::ForgottenTermIsResumed) {
+        *vote = Vote::new(vote.leader_id.term, 0);
+    }
 }
 
 impl RpcServer {

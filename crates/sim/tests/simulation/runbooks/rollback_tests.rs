@@ -58,6 +58,7 @@ proofs! {
     a_term_with_two_leaders_crashes_no_node,
     a_heartbeat_truncates_no_committed_entry,
     a_follower_keeps_no_commit_index_of_another_history,
+    a_reverted_leader_does_not_resume_a_forgotten_term,
     a_node_keeps_the_writes_that_a_reverted_majority_lacks,
     a_snapshot_does_not_replace_another_history,
     a_follower_takes_a_lost_summary_from_its_leader,
@@ -533,6 +534,36 @@ fn a_follower_keeps_no_commit_index_of_another_history(prove: Proof) {
     prove(scenario, &[Bug::UnmatchedCommitIsKept]);
 }
 
+fn a_reverted_leader_does_not_resume_a_forgotten_term(prove: Proof) {
+    /// Returns whether node 0 leads once it has learned of that term, unless node 2 has stopped before.
+    fn try_to_meet(delay: u32) -> Option<bool> {
+        let mut it = cluster(3, 0, &[]);
+        it.copy_volumes(&[0, 1]);
+        [1, 0, 1, 0].into_iter().for_each(|n| it.fail_over_to(n));
+        it.next_write(2);
+        let forgotten = it.view(0).expect("it runs").term;
+
+        it.cut_off(&[2], true);
+        it.revert_to_last_copies(&[0, 1]);
+        it.restart(&[0, 1]);
+        it.next_write(0);
+        it.fail_over_to(0);
+        assert!(it.view(0).expect("it runs").term < forgotten);
+
+        it.run_for(delay * 60 * MS);
+        it.cut_off(&[], true);
+        let has_learned = |it: &Operator| it.view(0).filter(|view| view.term == forgotten);
+        it.run_in_small_steps_until(|it| has_learned(it).is_some() || !it.is_running(2));
+        has_learned(&it).map(|view| view.is_leader)
+    }
+
+    let scenario = || {
+        let leads = Vec::from_iter((0..12).filter_map(try_to_meet));
+        assert!(!leads.is_empty() && !leads.contains(&true), "{leads:?}");
+    };
+    prove(scenario, &[Bug::ForgottenTermIsResumed]);
+}
+
 /// Writes and saves until the logs of these hosts no longer have their current entries.
 fn compact(it: &mut Operator, hosts: &[usize]) {
     let end = it.view(hosts[0]).expect("it runs").last;
@@ -742,6 +773,31 @@ fn a_restored_region_serves_after_the_removal_of_its_standby() {
 
     it.call(0, "QUORATE REGION REMOVE west").expect("east serves");
     it.run_for(3 * SECOND);
+    it.next_write(0);
+}
+
+#[test]
+fn a_region_serves_after_the_removal_of_a_standby_that_has_forgotten_its_takeover() {
+    let mut it = (0..).map(Operator::new).find(|it| it.arbiter.is_some()).expect("some seed fits");
+    it.create_cluster(1, 1);
+    it.copy_volumes(&[1]);
+    let copy = it.last_copies(&[1]);
+    it.kill(0);
+    it.run_for(15 * SECOND);
+    it.next_write(1);
+    it.revert(1, &copy[0].1);
+    it.expect_loss(&copy);
+    it.start(0);
+    it.run_for(15 * SECOND);
+
+    // One response from west shows that the takeover has failed. West is lost before it stores a new entry.
+    it.start(1);
+    assert!(it.run_until(5 * SECOND, |it| it.is_serving(0)), "{}", it.describe());
+    it.destroy(1);
+    it.run_for(3 * SECOND);
+
+    it.call(0, "QUORATE REGION REMOVE west").expect("east serves");
+    it.run_for(10 * SECOND);
     it.next_write(0);
 }
 
