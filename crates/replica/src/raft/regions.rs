@@ -18,7 +18,7 @@ use crate::transport::regions::{RegionRequest, RegionResponse};
 use crate::types::NodeId;
 
 /// The search for an entry with a timestamp gives up after this many entries without one.
-pub(super) const BLANK_ENTRIES_MAX: u64 = 64;
+const BLANK_ENTRIES_MAX: u64 = 64;
 
 /// Until when the leader may serve, if the cluster has an arbiter (R176).
 #[derive(Clone)]

@@ -16,7 +16,7 @@ use super::Raft;
 use super::consensus::Consensus;
 use super::forced_membership::force;
 use super::history::READ_AGE_MAX;
-use super::regions::{BLANK_ENTRIES_MAX, common_index, region_response, terms_of};
+use super::regions::{common_index, region_response, terms_of};
 use super::repair_source::PEERS_FILE;
 use crate::codec::EntryKind;
 use crate::identity::Identity;
@@ -26,25 +26,29 @@ use crate::transport::regions::{Announcement, NodeReport, RegionRequest, RegionR
 use crate::transport::{Dialer, JOIN_BYTES_MAX, Keyring, join_rpc};
 use crate::types::{Member, NodeId, Vote, term_of};
 
+/// The search for the cluster version reads this much of the end of a log. The reads block.
+const LEVEL_ENTRIES_MAX: usize = 1024;
+const LEVEL_BYTES_MAX: usize = 4 << 20;
+
 /// The cluster version at the end of a log, which a node without a leader has not applied. The oldest version if the log has no batch.
 ///
 /// The last batch may have an older one, because a leader that has restarted proposes with the version that it has replayed so far.
 pub(crate) fn logged_level(log: &Log, shard: ShardId) -> u16 {
     let last = log.state(shard).last.map_or(0, |(index, _)| index);
-    let level_at = |index: u64| {
-        let entry = log.read(shard, index..index + 1, 1).ok()?.pop()?;
-        let header = parse_header(&entry.payload).ok().filter(|_| entry.kind == EntryKind::Batch as u8)?;
-        Some(header.semantics).filter(|level| level::is_known(*level))
-    };
-    highest_level((1..=last).rev().take(BLANK_ENTRIES_MAX as usize).filter_map(level_at))
+    let read = |index: u64| log.read(shard, index..index + 1, 1).ok()?.pop();
+    highest_level((1..=last).rev().take(LEVEL_ENTRIES_MAX).filter_map(read).map(|entry| {
+        let header = parse_header(&entry.payload).ok().filter(|_| entry.kind == EntryKind::Batch as u8);
+        (header.map(|header| header.semantics).filter(|level| level::is_known(*level)), entry.payload.len())
+    }))
 }
 
-/// The highest of these cluster versions. It stops at the newest one, because each takes a read from the disk.
-fn highest_level(levels: impl Iterator<Item = u16>) -> u16 {
-    let mut highest = level::OLDEST;
-    for found in levels {
-        highest = highest.max(found);
-        if highest == level::NEWEST {
+/// The highest cluster version of these entries, which come with their sizes. It reads no more of them than it needs or can afford.
+fn highest_level(entries: impl Iterator<Item = (Option<u16>, usize)>) -> u16 {
+    let (mut highest, mut bytes_read) = (level::OLDEST, 0);
+    for (found, bytes) in entries {
+        highest = highest.max(found.unwrap_or(level::OLDEST));
+        bytes_read += bytes;
+        if highest == level::NEWEST || bytes_read >= LEVEL_BYTES_MAX {
             break;
         }
     }
@@ -252,7 +256,12 @@ mod tests {
 
     #[test]
     fn the_batch_of_a_restarted_leader_does_not_lower_the_logged_version() {
-        assert_eq!(highest_level([level::OLDEST, 8, 7].into_iter()), 8);
+        assert_eq!(highest_level([(None, 0), (Some(5), 50), (Some(8), 50), (Some(7), 50)].into_iter()), 8);
         assert_eq!(highest_level(std::iter::empty()), level::OLDEST);
+    }
+
+    #[test]
+    fn the_search_for_the_version_ends_at_large_entries() {
+        assert_eq!(highest_level([(Some(7), LEVEL_BYTES_MAX), (Some(8), 50)].into_iter()), 7);
     }
 }

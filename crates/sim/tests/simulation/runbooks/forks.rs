@@ -158,13 +158,17 @@ impl Operator {
 
     /// Runs `quorate recover --accept-loss` on the most recent of these data directories, or by mistake on another one.
     pub(super) fn recover_directory(&mut self, survivors: &[usize]) -> bool {
+        self.recover_one_of(survivors, true)
+    }
+
+    pub(super) fn recover_one_of(&mut self, survivors: &[usize], may_err: bool) -> bool {
         self.end_background_faults();
         survivors.iter().for_each(|n| self.stop(*n));
         let inspect = async |env: Env| unsafe_recovery::inspect(&env, Path::new(DATA));
         let found = Vec::from_iter(
             survivors.iter().filter_map(|n| Some((self.run_tool(*n, TOOL_TIMEOUT, inspect)?.last, *n))),
         );
-        let chosen = if self.one_in(4) { self.rng.choice(found) } else { found.into_iter().max() };
+        let chosen = if may_err && self.one_in(4) { self.rng.choice(found) } else { found.into_iter().max() };
         let Some((_, n)) = chosen else { return false };
         self.scan_disk(n);
         self.note(format!("{}> quorate recover --accept-loss", name(n)));

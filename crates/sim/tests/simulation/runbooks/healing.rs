@@ -33,18 +33,16 @@ impl Operator {
         // Only a start shows whether a node survives its damage.
         damaged.iter().for_each(|n| self.kill(*n));
         let mut healed = self.wait_until_healed();
-        // A node that has stopped as an older copy refuses to start, too.
-        let refusing = self.hosts_where(|host| host.is_superseded && !host.is_retired);
-        let needs_recovery = |this: &Self| {
-            damaged.iter().any(|n| this.is_needed_for_majority(*n) || this.is_needed_after_power_loss(*n))
-                || !this.history.may_need_recovery()
-                    && refusing.iter().any(|n| this.is_needed_after_power_loss(*n))
-        };
-        if healed.is_none() && needs_recovery(self) {
+        if healed.is_none()
+            && damaged.iter().any(|n| self.is_needed_for_majority(*n) || self.is_needed_after_power_loss(*n))
+        {
             if !self.recover_directory(&self.active()) {
                 self.restore();
             }
             healed = self.wait_until_healed();
+        }
+        if healed.is_none() && self.active().into_iter().any(|n| self.is_needed_copy(n)) {
+            healed = self.recover_without_loss();
         }
         if healed.is_none() && self.history.may_need_recovery() {
             self.note(format!("the reverted cluster needs a recovery{}", self.describe()));
@@ -85,6 +83,28 @@ impl Operator {
             && host.error.is_some()
             && !self.is_running(n)
             && self.region(host.region).into_iter().any(is_recovering)
+    }
+
+    /// The same for a voter that has stopped after a revert which may lose nothing.
+    fn is_needed_copy(&self, n: usize) -> bool {
+        let lists_as_voter =
+            |view: RaftView| self.id_in(&view, n).is_some_and(|id| view.voters.contains(&id));
+        !self.history.may_lose_to_revert()
+            && self.hosts[n].is_superseded
+            && self.hosts[n].was_in_revert
+            && self.active().into_iter().filter_map(|host| self.view(host)).all(lists_as_voter)
+            && self.is_needed_after_power_loss(n)
+    }
+
+    /// Recovers from the longest log, which must have the last acknowledged write.
+    fn recover_without_loss(&mut self) -> Option<(usize, RaftView)> {
+        let last = self.history.writes().last()?.id;
+        self.recover_one_of(&self.active(), false);
+        let (leader, view) = self.wait_until_healed()?;
+        if !self.history.latest(leader).is_some_and(|write| write.journal.contains(&last)) {
+            self.history.report(Promise::NoLostAck, &format!("the longest log lacks write {last:04x}"));
+        }
+        Some((leader, view))
     }
 
     /// Returns the leader of the healed cluster, and its view.

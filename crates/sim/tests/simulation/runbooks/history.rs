@@ -173,6 +173,11 @@ impl History {
         self.sessions.clear();
     }
 
+    /// Whether a revert is under way that may abandon writes.
+    pub(super) fn may_lose_to_revert(&self) -> bool {
+        self.revert.is_some()
+    }
+
     /// Whether a revert may have left no majority with one history.
     pub(super) fn may_need_recovery(&self) -> bool {
         self.revert.as_ref().is_some_and(|revert| revert.intact.is_none())

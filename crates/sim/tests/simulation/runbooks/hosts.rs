@@ -73,7 +73,8 @@ pub(super) fn timeline_of(cluster: &Cluster) -> TimelineId {
 impl Operator {
     pub(super) fn add_host(&mut self, region: &'static str) -> usize {
         // It may get those entries from a reverted node.
-        let pending_in_copy = self.hosts.iter().flat_map(|host| &host.pending_in_copy).copied().collect();
+        let members = self.hosts.iter().filter(|host| !host.is_retired && !host.is_destroyed);
+        let pending_in_copy = members.flat_map(|host| &host.pending_in_copy).copied().collect();
         let n = self.hosts.len();
         let sim = SimHost::new(&mut self.world, &name(n), [10, 0, 0, n as u8 + 3].into());
         self.world.step_wall(sim.machine(), self.rng.i64(-CLOCK_ERROR_MS_MAX..CLOCK_ERROR_MS_MAX));
