@@ -34,7 +34,11 @@ impl Operator {
         damaged.iter().for_each(|n| self.kill(*n));
         let mut healed = self.wait_until_healed();
         if healed.is_none()
-            && damaged.iter().any(|n| self.is_needed_for_majority(*n) || self.is_needed_after_power_loss(*n))
+            && damaged.iter().any(|n| {
+                self.is_needed_for_majority(*n)
+                    || self.is_needed_after_power_loss(*n)
+                    || self.has_fenced_all(*n)
+            })
         {
             if !self.recover_directory(&self.active()) {
                 self.restore();
@@ -66,6 +70,13 @@ impl Operator {
             && !self.is_serving(n)
             && (self.hosts[n].voters <= 2
                 || self.active().into_iter().filter_map(|host| self.view(host)).any(needs))
+    }
+
+    /// Whether a node does not serve, and its unfinished recovery has stopped all others, so that none can repair it.
+    fn has_fenced_all(&self, n: usize) -> bool {
+        let start = |host: usize| self.history.start_of(self.hosts[host].timeline);
+        let is_fenced = |other: usize| self.hosts[other].is_superseded && start(other) < start(n);
+        !self.is_serving(n) && self.active().into_iter().all(|other| other == n || is_fenced(other))
     }
 
     /// Whether one of three voters refuses to start, while a power loss has left another one recovering. Both may have forgotten an
