@@ -233,7 +233,13 @@ async fn serve_node(
     };
     let served =
         serve(serve_args, Box::pin(stop)).await.inspect_err(|error| args.lifecycle.record_exit(error));
-    shut_down(&cluster).await?;
+    if let Err(error) = shut_down(&cluster).await {
+        // Raft fails too if it has entries for a replica that has ended. The replica's error is the cause, and may ask for a restart.
+        if served.is_ok() || cluster.consensus().log().failed().is_some() {
+            return Err(error);
+        }
+        tracing::debug!("the log was not closed cleanly: {error:#}");
+    }
     graph_thread.stop().await;
     Ok(served?)
 }
