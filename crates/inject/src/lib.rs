@@ -239,6 +239,10 @@ bugs! {
     OutdatedMemoryStamp,
     /// A script that moves to a dedicated interpreter is not charged again for the commands that it has called.
     RepeatedScriptUncharged,
+    /// The fast path of `redis.call` charges nothing for the size of a reply.
+    FastCallUncharged,
+    /// A script stays in the shared interpreter, although a dedicated one would run out of memory for its replies.
+    SharedInterpreterGetsFurther,
     /// A rollback keeps the bytes that a command has overwritten in a long string.
     StringEditNotUndone,
     /// QWAIT stays blocked when its queue is deleted.

@@ -1,10 +1,14 @@
 //! The step budget of a script run, and the other state that the Rust callbacks share with the caller.
 
 use std::cell::{Cell, RefCell};
+use std::ptr::NonNull;
 
 use quorate_data::level::Behaviour;
+use quorate_inject::{Bug, is_injected};
 
-use super::{errors::CallError, log::LogBuffer, math::Drand48, redis::RegisteredFunction};
+use super::{
+    errors::CallError, fast_path::Unfinished, log::LogBuffer, math::Drand48, redis::RegisteredFunction,
+};
 
 /// The error for a run that exceeds its budget.
 const TOO_LONG: &str = "ERR the script was ended: it took more steps than a script may take";
@@ -17,6 +21,16 @@ const LOAD_TOO_LONG: &str = "ERR FUNCTION LOAD timeout";
 
 /// The maximum nesting depth of Rust functions that call back into Lua.
 const NESTED_MAX: u64 = 50;
+
+/// Under a memory limit, `mlua` protects each string, table and store that it makes with two closures, which become this much garbage.
+const PROTECTION_BYTES: usize = 80;
+
+/// The most garbage of that kind that a dedicated interpreter may have beyond the shared one. With [`UNPROTECTED_WORDS_MAX`] and the limit of
+/// the shared interpreter, it stays below the smallest limit of a dedicated one.
+const UNPROTECTED_BYTES_MAX: usize = 20 << 20;
+
+/// The same for the keys and arguments of a run. Each is a string and a store.
+pub(super) const UNPROTECTED_WORDS_MAX: usize = (4 << 20) / (2 * PROTECTION_BYTES);
 
 /// The guard that [`SharedState::nest`] returns. Dropping it leaves the nesting level.
 pub(super) struct NestingGuard<'a>(&'a SharedState);
@@ -47,6 +61,12 @@ pub struct SharedState {
     /// The number of active Rust functions that call back into the script.
     nested: Cell<u64>,
     pub(super) collector: super::collector::Collector,
+    /// The operations that the shared interpreter has made without protection, since the last garbage collection of the run.
+    pub(super) unprotected: Cell<usize>,
+    /// The main thread of the interpreter, if that has fast paths.
+    pub(super) main_thread: Cell<Option<NonNull<mlua::lua_State>>>,
+    /// What a fast path leaves to the general function that it calls next.
+    pub(super) unfinished: RefCell<Option<Unfinished>>,
     /// The RESP version of the replies that the script receives (`redis.setresp`).
     pub resp: Cell<u8>,
     /// Set during `redis.acl_check_cmd`: the command is only checked against the caller's ACL permissions, not executed.
@@ -88,6 +108,9 @@ impl SharedState {
             outgrown: Cell::default(),
             nested: Cell::default(),
             collector: super::collector::Collector::new(),
+            unfinished: RefCell::default(),
+            unprotected: Cell::default(),
+            main_thread: Cell::default(),
             resp: Cell::default(),
             is_acl_check: Cell::default(),
             loading: Cell::default(),
@@ -113,6 +136,17 @@ impl SharedState {
             false => TOO_LONG,
         };
         Err(CallError::raise(text.to_owned()))
+    }
+
+    /// Charges `steps` unless [`Self::charge`] would fail. Returns whether it has.
+    #[inline]
+    pub(super) fn try_charge(&self, steps: u64) -> bool {
+        let spent = self.spent.get().saturating_add(steps);
+        let fits = spent <= self.budget.get() && !self.has_outgrown();
+        if fits {
+            self.spent.set(spent);
+        }
+        fits
     }
 
     /// Like [`Self::charge`], for work that only a dedicated interpreter charges.
@@ -156,6 +190,23 @@ impl SharedState {
         self.outgrown.set(self.can_outgrow);
     }
 
+    /// Whether this is the shared interpreter, and the cluster version requires that a run ends there exactly as in a dedicated one. Only
+    /// then has it fast paths: at the released versions, each kind keeps its peculiarities.
+    #[inline]
+    pub(super) fn mirrors_dedicated(&self) -> bool {
+        self.can_outgrow && self.level.charges_commands
+    }
+
+    /// Counts operations that would have left garbage in a dedicated interpreter. The run moves there before that could reach its limit.
+    #[inline]
+    pub(super) fn count_unprotected(&self, operations: usize) {
+        self.unprotected.update(|count| count + operations);
+        let is_beyond = self.unprotected.get() > UNPROTECTED_BYTES_MAX / PROTECTION_BYTES;
+        if is_beyond && self.mirrors_dedicated() && !is_injected(Bug::SharedInterpreterGetsFurther) {
+            self.outgrow();
+        }
+    }
+
     /// Whether the run has outgrown the shared interpreter, so that its result is discarded.
     pub fn has_outgrown(&self) -> bool {
         self.outgrown.get()
@@ -168,6 +219,8 @@ impl SharedState {
         self.spent.set(0);
         self.spent_dedicated.set(0);
         self.outgrown.set(false);
+        self.unfinished.take();
+        self.unprotected.set(0);
         self.resp.set(2);
         self.loading.set(false);
         *self.random.borrow_mut() = Drand48::new(seed);

@@ -3,10 +3,11 @@
 //! A run that outgrows the shared interpreter is repeated in a dedicated one (see [`super::Interpreter::run`]). The commands that it has
 //! called have already taken effect. The second run therefore gets their recorded replies, and they are not executed again.
 
+use mlua::Lua;
 use quorate_inject::{Bug, is_injected};
 use scoped_tls_hkt::{ReborrowMut, scoped_thread_local};
 
-use super::budget::SharedState;
+use super::{budget::SharedState, vm::MemoryLimit};
 
 /// The limit on recorded replies, in bytes. A run that exceeds it moves to a dedicated interpreter, which records none.
 const RECORDED_BYTES_MAX: usize = 16 << 20;
@@ -44,21 +45,35 @@ scoped_thread_local!(
 
 /// The context for the command calls of a run.
 pub(super) struct Running<'a> {
-    replies: &'a mut Replies,
-    call: &'a mut Call<'a>,
+    pub(super) replies: &'a mut Replies,
+    pub(super) call: &'a mut Call<'a>,
+    pub(super) lua: &'a Lua,
+    pub(super) shared: &'a SharedState,
+    pub(super) limit: MemoryLimit,
 }
 
 impl<'a> ReborrowMut<'a> for Running<'_> {
     type Result = Running<'a>;
 
     fn reborrow_mut(&'a mut self) -> Running<'a> {
-        Running { replies: self.replies, call: self.call }
+        Running { replies: self.replies, call: self.call, ..*self }
     }
 }
 
-/// Executes `run`, routing its command calls to `call`.
-pub(super) fn running<T>(replies: &mut Replies, call: &mut Call<'_>, run: impl FnOnce() -> T) -> T {
-    RUNNING.set(Running { replies, call }, run)
+/// Executes `run` with this context.
+pub(super) fn running<T>(context: Running<'_>, run: impl FnOnce() -> T) -> T {
+    RUNNING.set(context, run)
+}
+
+/// Calls `act` with the context of this thread's current run, if there is one.
+#[inline]
+pub(super) fn with_running<T>(act: impl FnOnce(Running<'_>) -> Option<T>) -> Option<T> {
+    if RUNNING.is_set() { RUNNING.with(act) } else { None }
+}
+
+/// Passes the reply to the last command of the current run to `take`.
+pub(super) fn with_last_reply<T>(take: impl FnOnce(&[u8]) -> T) -> T {
+    RUNNING.with(|running| take(running.replies.last()))
 }
 
 /// Executes a command for the current run of this thread, and passes the encoded reply to `take`.
@@ -98,6 +113,11 @@ impl Replies {
     /// Whether a replay has used every recorded reply.
     pub(super) fn is_replayed(&self) -> bool {
         self.replay_index == Some(self.ends.len())
+    }
+
+    /// The reply that was recorded last.
+    pub(super) fn last(&self) -> &[u8] {
+        &self.bytes[self.ends.iter().nth_back(1).map_or(0, |end| *end)..]
     }
 
     /// Returns the reply to the next command: the recorded one during a replay, and otherwise the result of `call`.

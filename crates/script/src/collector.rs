@@ -4,7 +4,7 @@ use std::cell::Cell;
 
 use mlua::Lua;
 
-use super::{budget::SharedState, vm::MemoryLimit};
+use super::{budget::SharedState, fast_path::has_met_weak_table, vm::MemoryLimit};
 
 /// The number of steps between two garbage collections.
 const COLLECT_STEPS: u64 = 2_000_000;
@@ -33,6 +33,11 @@ impl Collector {
     pub(super) fn begin(&self) {
         self.due_at.set(COLLECT_STEPS);
     }
+
+    /// Whether a collection is due once the run has taken this many steps.
+    pub(super) fn is_due_at(&self, spent: u64) -> bool {
+        spent >= self.due_at.get()
+    }
 }
 
 /// Collects garbage if the run has taken enough steps since the last collection.
@@ -40,9 +45,15 @@ pub(super) fn collect_if_due(lua: &Lua, shared: &SharedState, limit: MemoryLimit
     let Collector { due_at, is_automatic } = &shared.collector;
     let is_large = || !limit.is_shared && lua.used_memory() > LARGE_RUN_BYTES;
 
-    if shared.spent() >= due_at.get() {
+    if shared.collector.is_due_at(shared.spent()) {
         due_at.set(shared.spent() + COLLECT_STEPS);
         collect(lua, limit)?;
+        shared.unprotected.set(0);
+        // A weak table shows which dead values were still on the stack, and that differs between the two kinds of interpreter.
+        if has_met_weak_table(shared) {
+            shared.outgrow();
+            shared.charge(0)?;
+        }
 
         // A smaller run may be in the shared interpreter of another node, which charges nothing.
         let is_charged = match shared.level.charges_commands {

@@ -4,6 +4,8 @@ use mlua::{Error, Lua, Table, Value};
 use quorate_data::number::parse_i64;
 use quorate_resp::{Value as Resp, ValueDecoder, ValueError, ValueLimits};
 
+use crate::budget::SharedState;
+
 /// Creates an error table, as `redis.pcall` and `redis.error_reply` return it.
 pub(super) fn error_table(lua: &Lua, text: &str) -> mlua::Result<Table> {
     let table = lua.create_table()?;
@@ -12,7 +14,8 @@ pub(super) fn error_table(lua: &Lua, text: &str) -> mlua::Result<Table> {
 }
 
 /// Converts an encoded reply to a Lua value. The inner error is the text of an error reply.
-pub(super) fn to_lua(lua: &Lua, reply: &[u8], resp3: bool) -> mlua::Result<Result<Value, String>> {
+pub(super) fn to_lua(lua: &Lua, reply: &[u8], shared: &SharedState) -> mlua::Result<Result<Value, String>> {
+    let resp3 = shared.resp.get() == 3;
     if let Some(value) = short_to_lua(lua, reply)? {
         return Ok(Ok(value));
     }
@@ -21,7 +24,10 @@ pub(super) fn to_lua(lua: &Lua, reply: &[u8], resp3: bool) -> mlua::Result<Resul
     }
     match decode(reply) {
         Ok(Some(Resp::Error(text))) => Ok(Err(text)),
-        Ok(Some(reply)) => value_to_lua(lua, &reply, resp3).map(Ok),
+        Ok(Some(reply)) => {
+            shared.count_unprotected(operations_of(&reply));
+            value_to_lua(lua, &reply, resp3).map(Ok)
+        }
         // The reply is incomplete, exceeds a limit of the decoder, or is a placeholder.
         Ok(None) | Err(_) => Ok(Err("ERR the reply is too large for a script".to_owned())),
     }
@@ -40,7 +46,7 @@ fn decode(reply: &[u8]) -> Result<Option<Resp>, ValueError> {
     Ok(None)
 }
 
-/// The fast path for a short integer reply.
+/// Converts a short integer reply.
 pub(super) fn number(reply: &[u8]) -> Option<Value> {
     match reply {
         [b':', line @ .., b'\r', b'\n'] if line.len() < 15 => {
@@ -50,15 +56,7 @@ pub(super) fn number(reply: &[u8]) -> Option<Value> {
     }
 }
 
-/// The fast path for a bulk string reply that is valid UTF-8.
-pub(super) fn text(reply: &[u8]) -> Option<&str> {
-    let [b'$', rest @ .., b'\r', b'\n'] = reply else { return None };
-    // `$-1` has no body, so it fails here.
-    let header_end = rest.iter().position(|byte| *byte == b'\n')?;
-    str::from_utf8(&rest[header_end + 1..]).ok()
-}
-
-/// The fast path for other bulk strings and for status replies.
+/// Converts a bulk string or a status reply without a copy.
 fn short_to_lua(lua: &Lua, reply: &[u8]) -> mlua::Result<Option<Value>> {
     let Some((kind, rest)) = reply.split_first() else { return Ok(None) };
     let Some(end) = memchr::memchr(b'\r', rest) else { return Ok(None) };
@@ -121,6 +119,30 @@ fn value_to_lua(lua: &Lua, reply: &Resp, resp3: bool) -> mlua::Result<Value> {
         }
         Resp::Attributed { value, .. } => to_lua(lua, value, resp3)?,
     })
+}
+
+/// At least the number of strings, tables and stores that [`value_to_lua`] makes.
+fn operations_of(reply: &Resp) -> usize {
+    /// The most for a value in a table with a marker, such as `ok` or `map`.
+    const WRAPPED: usize = 10;
+    let of_all = |items: &[Resp]| items.iter().map(|item| 1 + operations_of(item)).sum::<usize>();
+    match reply {
+        Resp::Int(_) | Resp::Null | Resp::NullArray | Resp::Boolean(_) => 0,
+        Resp::Bulk(_) => 1,
+        Resp::Array(items) | Resp::Push(items) => 1 + of_all(items),
+        Resp::Set(items) => WRAPPED + of_all(items),
+        Resp::Map(pairs) => {
+            WRAPPED
+                + pairs
+                    .iter()
+                    .map(|(name, value)| 1 + operations_of(name) + operations_of(value))
+                    .sum::<usize>()
+        }
+        Resp::Attributed { value, .. } => operations_of(value),
+        Resp::Simple(_) | Resp::Error(_) | Resp::Double(_) | Resp::BigNumber(_) | Resp::Verbatim { .. } => {
+            WRAPPED
+        }
+    }
 }
 
 fn sequence(lua: &Lua, items: &[Resp], resp3: bool) -> mlua::Result<Table> {

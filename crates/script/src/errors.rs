@@ -43,15 +43,40 @@ impl ScriptError {
     }
 }
 
-/// The result of `xpcall` in the prelude: a success flag, and the value or the error.
-pub(super) type Returned = (bool, Value);
+/// The result of `xpcall` in the prelude.
+#[derive(Debug)]
+pub(crate) enum Returned {
+    /// A success flag, and the value or the error.
+    Value(bool, Value),
+    /// A short string, which the fast path has copied.
+    Text,
+}
 
-/// Converts the result of `xpcall` to the value or the error of a run.
-pub(super) fn outcome(returned: mlua::Result<Returned>) -> Result<Value, ScriptError> {
-    let (ok, value) = returned.map_err(|error| ScriptError::of(&error))?;
-    if ok {
-        return Ok(value);
+impl From<(bool, Value)> for Returned {
+    fn from((has_succeeded, value): (bool, Value)) -> Self {
+        Self::Value(has_succeeded, value)
     }
+}
+
+/// The value that a script has returned.
+#[derive(Clone, Copy, Debug)]
+pub enum ScriptValue<'a> {
+    /// A string, without a reference to Lua.
+    Text(&'a [u8]),
+    /// A value of any type.
+    Lua(&'a Value),
+}
+
+/// Converts the result of `xpcall` to the value or the error of a run. `text` is that of [`Returned::Text`].
+pub(super) fn outcome<'a>(
+    returned: &'a mlua::Result<Returned>,
+    text: &'a [u8],
+) -> Result<ScriptValue<'a>, ScriptError> {
+    let value = match returned.as_ref().map_err(ScriptError::of)? {
+        Returned::Text => return Ok(ScriptValue::Text(text)),
+        Returned::Value(true, value) => return Ok(ScriptValue::Lua(value)),
+        Returned::Value(false, value) => value,
+    };
     match value {
         Value::Table(table) => {
             let text = table.raw_get::<mlua::String>("err").map(|text| text.to_string_lossy());
@@ -61,7 +86,7 @@ pub(super) fn outcome(returned: mlua::Result<Returned>) -> Result<Value, ScriptE
             };
             Err(ScriptError { text: text.unwrap_or_else(|error| text_of(&error)), location })
         }
-        Value::Error(error) => Err(ScriptError::of(&error)),
+        Value::Error(error) => Err(ScriptError::of(error)),
         // Lua does not call the error handler for an out-of-memory error.
         Value::String(text) if &*text.as_bytes() == NO_MEMORY.as_bytes() => {
             Err(ScriptError { text: format!("ERR {NO_MEMORY}"), location: None })

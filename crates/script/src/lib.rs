@@ -10,6 +10,7 @@
 //! | `sources`, `function_libraries` | the cached scripts and the function libraries, with their memory |
 //! | `budget` | the step budget and the state of a run |
 //! | `redis`, `calls`, `convert`, `log` | the `redis` table, command calls, reply conversion, and `redis.log` |
+//! | `fast_path` | the common cases of a run, of `redis.call` and of `cmsgpack.unpack`, on Lua's C API |
 //! | `libraries`, `math`, `power` | `cjson`, `cmsgpack`, `bit`, `struct`, string patterns, and deterministic math |
 //! | `args`, `errors`, `sha` | argument limits, error texts, and script digests |
 
@@ -19,6 +20,7 @@ mod calls;
 mod collector;
 mod convert;
 mod errors;
+mod fast_path;
 mod function_libraries;
 mod interpreter;
 mod libraries;
@@ -48,7 +50,8 @@ pub use self::{
     budget::SharedState,
     calls::put_oversized_reply,
     convert::ordered_len,
-    errors::ScriptError,
+    errors::{ScriptError, ScriptValue},
+    fast_path::is_array,
     function_libraries::Libraries,
     interpreter::{Code, Interpreter, Invocation},
     log::LogBuffer,

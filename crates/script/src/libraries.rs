@@ -5,7 +5,7 @@
 
 mod bit;
 mod cjson;
-mod cmsgpack;
+pub(super) mod cmsgpack;
 mod output;
 mod pattern;
 mod strings;

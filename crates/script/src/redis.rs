@@ -2,7 +2,7 @@
 
 use std::rc::Rc;
 
-use mlua::{BorrowedBytes, Either, Function, Lua, MultiValue, Table, Value};
+use mlua::{BorrowedBytes, Function, Lua, MultiValue, Table, Value};
 use quorate_data::number::format_f64_17g;
 use smallvec::SmallVec;
 
@@ -13,9 +13,10 @@ use super::{
     collector::collect_if_due,
     convert,
     errors::CallError,
+    fast_path::{self, Unfinished},
     log::LogLevel,
     sha::Sha,
-    vm::{LimitRestorer, MemoryLimit},
+    vm::MemoryLimit,
 };
 
 const WRONG_ARGUMENTS: &str = "ERR wrong number or type of arguments";
@@ -114,6 +115,9 @@ fn add_calls(lua: &Lua, redis: &Table, shared: &Rc<SharedState>, limit: MemoryLi
                     call(lua, protected, first.chain(further), &state, limit)
                 },
             )
+            .and_then(|general| {
+                if shared.mirrors_dedicated() { fast_path::call(lua, general) } else { Ok(general) }
+            })
         } else {
             // The count check allocates Lua memory. A dedicated interpreter must use the same memory on every node, so it checks on every
             // call.
@@ -127,13 +131,6 @@ fn add_calls(lua: &Lua, redis: &Table, shared: &Rc<SharedState>, limit: MemoryLi
     redis.set("acl_check_cmd", function(lua, move |_, args: MultiValue| acl_check_cmd(&args, &state))?)
 }
 
-/// The result of a command call. A short string is passed without using an `mlua` reference slot. The second element then restores the
-/// memory limit.
-type CallResult = (Either<String, Value>, LimitRestorer);
-
-/// The maximum length of a reply that is passed as a `String`, which costs an extra copy.
-const TEXT_BYTES_MAX: usize = 1024;
-
 /// Implements `redis.call` and, with `protected`, `redis.pcall`.
 fn call<'v>(
     lua: &Lua,
@@ -141,7 +138,7 @@ fn call<'v>(
     mut args: impl Iterator<Item = &'v Value>,
     shared: &SharedState,
     limit: MemoryLimit,
-) -> mlua::Result<CallResult> {
+) -> mlua::Result<Value> {
     let mut words: SmallVec<[Word<'_>; 5]> = SmallVec::new();
     let refused = loop {
         match args.next().map(|value| (value, Word::of(value, shared))) {
@@ -161,10 +158,7 @@ fn call<'v>(
     };
     match reply {
         Ok(answer) => Ok(answer),
-        Err(text) if protected => {
-            let table = limit.lifted(lua, || convert::error_table(lua, &text))?;
-            Ok((Either::Right(Value::Table(table)), LimitRestorer::default()))
-        }
+        Err(text) if protected => limit.lifted(lua, || convert::error_table(lua, &text)).map(Value::Table),
         Err(text) => Err(CallError::raise(text)),
     }
 }
@@ -175,38 +169,51 @@ fn execute_command(
     words: &[Word<'_>],
     shared: &SharedState,
     limit: MemoryLimit,
-) -> mlua::Result<Result<CallResult, String>> {
-    let mut bytes: SmallVec<[&[u8]; 8]> = SmallVec::new();
-    let mut steps = CALL_STEPS;
-    for word in words {
-        let word = word.bytes();
-        steps += word.len() as u64 / 16;
-        bytes.push(word);
+) -> mlua::Result<Result<Value, String>> {
+    let convert = |reply: &[u8]| convert_reply(lua, reply, shared, limit);
+    match shared.unfinished.take() {
+        Some(Unfinished::Reply) => return calls::with_last_reply(convert),
+        Some(Unfinished::Panic(panic)) => std::panic::resume_unwind(panic),
+        None => {}
     }
-    shared.charge(steps)?;
+    let words: SmallVec<[&[u8]; 8]> = words.iter().map(Word::bytes).collect();
+    shared.charge(steps_of_call(&words))?;
 
     // A loop of few instructions can produce much garbage between two calls of the hook.
     if shared.level.charges_commands {
         collect_if_due(lua, shared, limit)?;
     }
-    calls::execute(&bytes, shared, |reply| {
-        shared.charge(calls::oversized_len(reply).unwrap_or(reply.len()) as u64 / 16)?;
-        let value = |value| (Either::Right(value), LimitRestorer::default());
-        if let Some(number) = convert::number(reply) {
-            return Ok(Ok(value(number)));
-        }
-        if let Some(text) =
-            convert::text(reply).filter(|text| limit.is_shared && text.len() <= TEXT_BYTES_MAX)
-        {
-            limit.lift(lua)?;
-            return Ok(Ok((Either::Left(text.to_owned()), LimitRestorer::again(limit))));
-        }
-        let reply = limit.lifted(lua, || convert::to_lua(lua, reply, shared.resp.get() == 3))?;
-        if shared.level.charges_commands && limit.is_exceeded(lua) {
-            shared.outgrow();
-        }
-        Ok(reply.map(value))
-    })
+    calls::execute(&words, shared, convert)
+}
+
+/// Charges for a reply and converts it. The inner error is the text of an error reply.
+fn convert_reply(
+    lua: &Lua,
+    reply: &[u8],
+    shared: &SharedState,
+    limit: MemoryLimit,
+) -> mlua::Result<Result<Value, String>> {
+    shared.charge(steps_of_reply(reply))?;
+    if let Some(number) = convert::number(reply) {
+        return Ok(Ok(number));
+    }
+    let reply = limit.lifted(lua, || convert::to_lua(lua, reply, shared))?;
+    if shared.level.charges_commands && limit.is_exceeded(lua) {
+        shared.outgrow();
+    }
+    Ok(reply)
+}
+
+/// The steps for calling a command, without its own work and its reply.
+#[inline]
+pub(super) fn steps_of_call(words: &[&[u8]]) -> u64 {
+    CALL_STEPS + words.iter().map(|word| word.len() as u64 / 16).sum::<u64>()
+}
+
+/// The steps for converting a reply.
+#[inline]
+pub(super) fn steps_of_reply(reply: &[u8]) -> u64 {
+    calls::oversized_len(reply).unwrap_or(reply.len()) as u64 / 16
 }
 
 fn number_of(value: &Value) -> Option<f64> {
@@ -218,7 +225,7 @@ fn number_of(value: &Value) -> Option<f64> {
 }
 
 /// Formats a number as a command argument. An integer has no decimal point.
-fn number_text(x: f64, shared: &SharedState) -> Vec<u8> {
+pub(super) fn number_text(x: f64, shared: &SharedState) -> Vec<u8> {
     let is_integer = match shared.level.keeps_large_numbers {
         true => (-9_223_372_036_854_775_808.0..9_223_372_036_854_775_808.0).contains(&x),
         false => x.abs() < 9.3e18,
@@ -304,7 +311,7 @@ fn acl_check_cmd(args: &MultiValue, shared: &SharedState) -> mlua::Result<bool> 
     if words.is_empty() {
         return Err(CallError::raise(NO_WORDS.to_owned()));
     }
-    shared.charge(CALL_STEPS + words.iter().map(|word| word.len() as u64 / 16).sum::<u64>())?;
+    shared.charge(steps_of_call(&words))?;
     shared.is_acl_check.set(true);
     let answer = calls::execute(&words, shared, |reply| match reply.strip_prefix(b"-") {
         Some(text) => Err(CallError::raise(String::from_utf8_lossy(text.trim_ascii_end()).into_owned())),

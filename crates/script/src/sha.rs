@@ -1,12 +1,31 @@
 //! The SHA-1 digests that identify scripts.
 
+use std::cmp::Ordering;
 use std::fmt;
 
 use sha1::{Digest, Sha1};
 
 /// A SHA-1 digest, displayed in hexadecimal.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Sha([u8; 20]);
+
+/// The order of the bytes. Each run of a script looks its digest up several times, so this avoids a call of `memcmp`.
+impl Ord for Sha {
+    #[inline]
+    fn cmp(&self, other: &Self) -> Ordering {
+        let words = |Self([high @ .., a, b, c, d]): Self| {
+            (u128::from_be_bytes(high), u32::from_be_bytes([a, b, c, d]))
+        };
+        words(*self).cmp(&words(*other))
+    }
+}
+
+impl PartialOrd for Sha {
+    #[inline]
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 impl Sha {
     /// Computes the digest of a script.
@@ -37,6 +56,13 @@ impl fmt::Debug for Sha {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn digests_are_ordered_as_their_bytes() {
+        let with = |at: usize, byte| Sha(std::array::from_fn(|i| if i == at { byte } else { 1 }));
+        let all: Vec<Sha> = (0..20).flat_map(|at| [with(at, 0), with(at, 200)]).collect();
+        assert!(all.iter().all(|a| all.iter().all(|b| a.cmp(b) == a.0.cmp(&b.0))));
+    }
 
     #[test]
     fn names_are_read_in_either_case() {

@@ -23,10 +23,11 @@ use smallvec::SmallVec;
 
 use super::{
     args,
-    budget::SharedState,
-    calls::{Call, Replies, running},
+    budget::{SharedState, UNPROTECTED_WORDS_MAX},
+    calls::{Call, Replies, Running, running},
     collector::{LARGE_RUN_BYTES, collect, collect_if_due},
-    errors::{CallError, NO_MEMORY, Returned, ScriptError, error_value, location, outcome},
+    errors::{CallError, NO_MEMORY, Returned, ScriptError, ScriptValue, error_value, location, outcome},
+    fast_path::{MainThread, forget_stack_overflow},
     libraries, redis,
     sha::Sha,
 };
@@ -77,7 +78,7 @@ pub(super) enum Work<'a> {
 
 /// Receives the result of a run: a value and whether the script selected RESP3, or an error. If it rejects the value, it is called again
 /// with the resulting error.
-pub(crate) type Finish<'a> = dyn FnMut(Result<(&Value, bool), ScriptError>) -> mlua::Result<()> + 'a;
+pub(crate) type Finish<'a> = dyn FnMut(Result<(ScriptValue<'_>, bool), ScriptError>) -> mlua::Result<()> + 'a;
 
 /// The reason why compilation failed.
 #[derive(Debug)]
@@ -91,6 +92,8 @@ pub(super) enum CompileError {
 /// A sandboxed Lua state, either shared or dedicated to one run.
 #[derive(Debug)]
 pub(super) struct Vm {
+    /// Set if the interpreter has fast paths.
+    main_thread: Option<MainThread>,
     lua: Lua,
     run: EntryPoints,
     call: EntryPoints,
@@ -176,8 +179,8 @@ impl EntryPoints {
     /// Calls `code` with its keys and arguments. The memory limit is enabled once they have been passed to Lua.
     fn call(
         &self,
-        lua: &Lua,
-        limit: MemoryLimit,
+        (lua, limit): (&Lua, MemoryLimit),
+        main_thread: Option<&mut MainThread>,
         code: &Function,
         words: &Words<'_>,
     ) -> mlua::Result<Returned> {
@@ -186,26 +189,27 @@ impl EntryPoints {
             Some(short) if texts.is_some() && count == 1 => short,
             _ => &self.words,
         };
+        if let Some(main_thread) = main_thread.filter(|_| words.len() <= WORDS_MAX) {
+            return main_thread.call((lua, limit), [function, code], [words.keys, words.args]);
+        }
         let restorer = LimitRestorer::again(limit);
         // A `&str` is passed without using a reference slot.
-        let returned = match texts.as_deref() {
+        let returned: mlua::Result<(bool, Value)> = match texts.as_deref() {
             Some([]) => function.call((code, count, restorer)),
             Some(&[a]) => function.call((code, count, a, restorer)),
             Some(&[a, b]) => function.call((code, count, a, b, restorer)),
             Some(&[a, b, c]) => function.call((code, count, a, b, c, restorer)),
             Some(&[a, b, c, d]) => function.call((code, count, a, b, c, d, restorer)),
-            _ if words.len() <= WORDS_MAX => function.call((
-                code,
-                count,
-                LimitRestorer { limit: Some(limit), values: words.strings(lua)? },
-            )),
+            _ if words.len() <= WORDS_MAX => {
+                function.call((code, count, LimitRestorer { limit, values: words.strings(lua)? }))
+            }
             _ => {
                 let (keys, args) = (table_of(lua, words.keys)?, table_of(lua, words.args)?);
                 self.tables.call((code, keys, args, restorer))
             }
         };
         limit.lift(lua)?;
-        returned
+        returned.map(Returned::from)
     }
 }
 
@@ -244,24 +248,21 @@ impl<'a> Words<'a> {
 }
 
 /// The last values passed to Lua. Converting them enables the memory limit.
-#[derive(Default)]
-pub(super) struct LimitRestorer {
-    limit: Option<MemoryLimit>,
+struct LimitRestorer {
+    limit: MemoryLimit,
     values: MultiValue,
 }
 
 impl LimitRestorer {
     /// Passes no values, and only enables the limit again.
-    pub(super) fn again(limit: MemoryLimit) -> Self {
-        Self { limit: Some(limit), values: MultiValue::new() }
+    fn again(limit: MemoryLimit) -> Self {
+        Self { limit, values: MultiValue::new() }
     }
 }
 
 impl IntoLuaMulti for LimitRestorer {
     fn into_lua_multi(self, lua: &Lua) -> mlua::Result<MultiValue> {
-        if let Some(limit) = self.limit {
-            limit.set(lua)?;
-        }
+        self.limit.set(lua)?;
         Ok(self.values)
     }
 }
@@ -298,7 +299,8 @@ impl Vm {
         args::prepare(&lua)?;
         let limit = MemoryLimit { bytes: memory, is_shared };
         let native = native(&lua, &shared, limit)?;
-        let prelude = match (level.isolates_scripts, is_shared) {
+        // An error can name a line of the prelude, so from cluster version 9 on both kinds have the same one.
+        let prelude = match (level.isolates_scripts, is_shared || level.charges_commands) {
             (true, true) => concat!(include_str!("prelude.lua"), include_str!("shared.lua")),
             (true, false) => concat!(include_str!("prelude.lua"), include_str!("alone.lua")),
             (false, _) => include_str!("prelude5.lua"),
@@ -307,6 +309,7 @@ impl Vm {
         let parts: Table = prelude.call(native)?;
         lua.set_globals(parts.get("globals")?)?;
         let mut vm = Self {
+            main_thread: shared.mirrors_dedicated().then(|| MainThread::of(&lua, &shared)).transpose()?,
             run: EntryPoints::of(&parts, "run")?,
             call: EntryPoints::of(&parts, "call")?,
             load: parts.get("load")?,
@@ -345,12 +348,22 @@ impl Vm {
         call: &mut Call<'_>,
         finish: &mut Finish<'_>,
     ) -> bool {
+        if let Work::Script { keys, args } | Work::Function { keys, args, .. } = work
+            && keys.len() + args.len() > UNPROTECTED_WORDS_MAX
+            && self.shared.mirrors_dedicated()
+        {
+            return false;
+        }
         self.shared.begin(run.seed, run.steps);
-        let returned = running(replies, call, || {
-            self.hook()?;
-            self.execute(code, work, run)
-        });
-        self.finish(outcome(returned), finish);
+        let (lua, shared) = (self.lua.clone(), self.shared.clone());
+        let returned =
+            running(Running { replies, call, lua: &lua, shared: &shared, limit: self.limit }, || {
+                self.hook()?;
+                self.execute(code, work, run)
+            });
+        let text = self.main_thread.as_ref().map_or(&[][..], |main_thread| &main_thread.text);
+        self.finish(outcome(&returned, text), finish);
+        drop(returned);
         let garbage_max = GARBAGE_BYTES_MIN.max(self.clean_bytes / 2);
         if self.limit.is_shared && self.lua.used_memory() > self.clean_bytes + garbage_max {
             self.collect();
@@ -361,9 +374,14 @@ impl Vm {
     fn execute(&mut self, code: &Function, work: Work<'_>, run: RunOptions) -> mlua::Result<Returned> {
         let (library, name, keys, args) = match work {
             Work::Script { keys, args } => {
-                return self.run.call(&self.lua, self.limit, code, &Words { keys, args });
+                return self.run.call(
+                    (&self.lua, self.limit),
+                    self.main_thread.as_mut(),
+                    code,
+                    &Words { keys, args },
+                );
             }
-            Work::Library => return self.load_library(code),
+            Work::Library => return self.load_library(code).map(Returned::from),
             Work::Function { library, name, keys, args } => (library, name, keys, args),
         };
         if let Some(guard) = self.guard.clone() {
@@ -371,11 +389,16 @@ impl Vm {
         }
         let loaded = self.load_library(code)?;
         if !loaded.0 {
-            return Ok(loaded);
+            return Ok(loaded.into());
         }
         let function = self.registered().into_iter().find(|function| function.name == name);
         let function = function.ok_or_else(|| CallError::raise("ERR Function not found".to_owned()))?;
-        self.call.call(&self.lua, self.limit, &function.callback, &Words { keys, args })
+        self.call.call(
+            (&self.lua, self.limit),
+            self.main_thread.as_mut(),
+            &function.callback,
+            &Words { keys, args },
+        )
     }
 
     /// Calls a library function. The library is loaded once for all its functions, and again only after a call has modified its state.
@@ -394,7 +417,7 @@ impl Vm {
             self.shared.begin(run.seed, LOAD_STEPS_MAX);
             let loaded = self.load_library(code)?;
             if !loaded.0 {
-                return Ok(loaded);
+                return Ok(loaded.into());
             }
             let functions = self.lua.create_table()?;
             for function in self.registered() {
@@ -412,7 +435,7 @@ impl Vm {
             self.last = Some((library, name.to_owned(), function));
         }
         let (_, _, function) = self.last.as_ref().expect("the function was just looked up");
-        let returned = self.call.call(&self.lua, self.limit, function, words);
+        let returned = self.call.call((&self.lua, self.limit), self.main_thread.as_mut(), function, words);
         if guard.call::<bool>("touched").unwrap_or(true) {
             self.loaded.remove(&library);
             self.last = None;
@@ -420,7 +443,7 @@ impl Vm {
         returned
     }
 
-    fn load_library(&self, library: &Function) -> mlua::Result<Returned> {
+    fn load_library(&self, library: &Function) -> mlua::Result<(bool, Value)> {
         self.shared.loading.set(true);
         let loaded = self.limit.enforced(&self.lua, || self.load.call(library));
         self.shared.loading.set(false);
@@ -443,12 +466,12 @@ impl Vm {
     }
 
     /// Passes the result to `finish`, unless the run has outgrown the interpreter.
-    fn finish(&self, value: Result<Value, ScriptError>, finish: &mut Finish<'_>) {
+    fn finish(&self, value: Result<ScriptValue<'_>, ScriptError>, finish: &mut Finish<'_>) {
         let failed = match value {
             Ok(_) if self.shared.has_outgrown() => return,
             Ok(value) => {
                 let resp3 = self.shared.resp.get() == 3;
-                match finish(Ok((&value, resp3))) {
+                match finish(Ok((value, resp3))) {
                     Ok(()) => return,
                     Err(error) => ScriptError::of(&error),
                 }
@@ -480,10 +503,16 @@ impl Vm {
         self.clean_bytes
     }
 
-    /// Installs the instruction hook, and restarts its count for the next run.
+    /// Installs the instruction hook, and restarts its count and the limit on nested calls for the next run.
     fn hook(&self) -> mlua::Result<()> {
         let step = u32::try_from(STEP).expect("a small number");
         self.shared.collector.begin();
+        if self.shared.level.charges_commands {
+            forget_stack_overflow(&self.lua, &self.shared)?;
+        }
+        if self.main_thread.as_ref().is_some_and(MainThread::restart_hook) {
+            return Ok(());
+        }
         let (shared, limit) = (self.shared.clone(), self.limit);
         self.lua.set_global_hook(HookTriggers::new().every_nth_instruction(step), move |lua, _| {
             shared.charge(STEP)?;
@@ -569,8 +598,15 @@ mod tests {
         });
         set.expect("the hook can be set");
         let words = Words { keys: &vec![&b"key"[..]; keys], args: &vec![&b"argument"[..]; args] };
-        let returned = entry_points.call(&vm.lua, vm.limit, &code, &words);
-        assert!(matches!(returned, Ok((true, Value::Number(_) | Value::Integer(_)))), "{returned:?}");
+        let mut main_thread = vm
+            .shared
+            .mirrors_dedicated()
+            .then(|| MainThread::of(&vm.lua, &vm.shared).expect("it has memory"));
+        let returned = entry_points.call((&vm.lua, vm.limit), main_thread.as_mut(), &code, &words);
+        assert!(
+            matches!(returned, Ok(Returned::Value(true, Value::Number(_) | Value::Integer(_)))),
+            "{returned:?}"
+        );
         (counts.0.get(), counts.1.get().expect("the script has run"))
     }
 
@@ -631,7 +667,11 @@ mod tests {
         let run = RunOptions { seed: 0, steps: 1_000_000, memory: 64 << 20 };
         vm.run(&code, work, run, &mut replies, &mut call, &mut |result| {
             text = match result {
-                Ok((Value::String(string), _)) => format!("{:?}", string.as_bytes()),
+                Ok((ScriptValue::Text(text), _)) => format!("{text:?}"),
+                Ok((ScriptValue::Lua(Value::String(string)), _)) => format!("{:?}", &*string.as_bytes()),
+                Ok((ScriptValue::Lua(Value::Integer(n)), _)) => {
+                    format!("{:?}", ScriptValue::Lua(&Value::Number(*n as f64)))
+                }
                 Ok((value, _)) => format!("{value:?}"),
                 Err(failed) => format!("{failed:?}"),
             };

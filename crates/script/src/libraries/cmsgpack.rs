@@ -10,6 +10,7 @@ use crate::args::{function, function_of_any};
 use crate::budget::SharedState;
 use crate::convert::{integer_keys, ordered_len};
 use crate::errors::error_here;
+use crate::fast_path;
 
 /// Deeper tables are packed as nil.
 const PACK_DEPTH_MAX: usize = 16;
@@ -20,6 +21,11 @@ const UNPACK_DEPTH_MAX: usize = 1000;
 /// The maximum number of values that one call returns.
 const VALUES_MAX: usize = 4000;
 
+/// The steps for each unpacked value.
+pub(crate) const VALUE_STEPS: u64 = 2;
+
+const BAD_FORMAT: &str = "Bad data format in input.";
+
 /// The table `cmsgpack`.
 pub(super) fn table(lua: &Lua, shared: &Rc<SharedState>, memory: usize) -> mlua::Result<Table> {
     let table = lua.create_table()?;
@@ -29,14 +35,13 @@ pub(super) fn table(lua: &Lua, shared: &Rc<SharedState>, memory: usize) -> mlua:
     table
         .set("pack", function_of_any(lua, move |lua, args: MultiValue| pack(lua, &args, &state, memory))?)?;
     let state = shared.clone();
-    table.set(
-        "unpack",
-        function(lua, move |lua, args: MultiValue| {
-            let (data, _) = data_and_offset(lua, &args, None, "unpack")?;
-            drop(args);
-            unpack(lua, &data.as_bytes(), 0, usize::MAX, &state).map(|(values, _)| values)
-        })?,
-    )?;
+    let general = function(lua, move |lua, args: MultiValue| {
+        let (data, _) = data_and_offset(lua, &args, None, "unpack")?;
+        drop(args);
+        unpack(lua, &data.as_bytes(), 0, usize::MAX, &state).map(|(values, _)| values)
+    })?;
+    table
+        .set("unpack", if shared.mirrors_dedicated() { fast_path::unpack(lua, general)? } else { general })?;
     let state = shared.clone();
     table.set(
         "unpack_one",
@@ -235,84 +240,115 @@ fn unpack(
     limit: usize,
     shared: &SharedState,
 ) -> mlua::Result<(MultiValue, usize)> {
-    shared.charge((data.len() - offset) as u64 / 4)?;
-    let mut reader = Reader { lua, data, at: offset, shared };
+    shared.charge(steps_of_input(&data[offset..]))?;
+    let mut reader = Reader { lua, tokens: Tokens(&data[offset..]), shared };
     let mut values = Vec::new();
-    while values.len() < limit && reader.at < data.len() {
+    while values.len() < limit && !reader.tokens.0.is_empty() {
         if values.len() == VALUES_MAX {
             return Err(error_here(lua, "stack overflow (in function mp_unpack_full)"));
         }
         values.push(reader.value(0)?);
     }
-    Ok((MultiValue::from_vec(values), reader.at))
+    Ok((MultiValue::from_vec(values), data.len() - reader.tokens.0.len()))
+}
+
+/// The steps for unpacking these bytes, in addition to those for the values.
+pub(crate) fn steps_of_input(data: &[u8]) -> u64 {
+    data.len() as u64 / 4
+}
+
+/// A value, or the start of a collection with its length.
+#[derive(Clone, Copy)]
+pub(crate) enum Token<'a> {
+    Nil,
+    Boolean(bool),
+    Number(f64),
+    String(&'a [u8]),
+    Sequence(usize),
+    Map(usize),
+}
+
+impl Token<'_> {
+    /// Whether a Lua table accepts it as a key.
+    pub(crate) fn is_key(&self) -> bool {
+        match self {
+            Self::Nil => false,
+            Self::Number(x) => !x.is_nan(),
+            _ => true,
+        }
+    }
+}
+
+/// The input that is not read yet. An error is a message for the script.
+pub(crate) struct Tokens<'a>(pub(crate) &'a [u8]);
+
+impl<'a> Tokens<'a> {
+    pub(crate) fn next(&mut self) -> Result<Token<'a>, &'static str> {
+        let code = self.take(1)?[0];
+        Ok(match code {
+            0x00..=0x7f => Token::Number(f64::from(code)),
+            0x80..=0x8f => Token::Map(usize::from(code & 0xf)),
+            0x90..=0x9f => Token::Sequence(usize::from(code & 0xf)),
+            0xa0..=0xbf => Token::String(self.take(usize::from(code & 0x1f))?),
+            0xc0 => Token::Nil,
+            0xc2 => Token::Boolean(false),
+            0xc3 => Token::Boolean(true),
+            0xca => Token::Number(f64::from(f32::from_bits(self.number(4)? as u32))),
+            0xcb => Token::Number(f64::from_bits(self.number(8)?)),
+            0xcc..=0xcf => Token::Number(self.number(1 << (code - 0xcc))? as f64),
+            0xd0..=0xd3 => {
+                let bytes = 1 << (code - 0xd0);
+                let unused = 64 - 8 * bytes;
+                Token::Number(((self.number(bytes)? << unused) as i64 >> unused) as f64)
+            }
+            0xc4 | 0xd9 => self.string(1)?,
+            0xc5 | 0xda => self.string(2)?,
+            0xc6 | 0xdb => self.string(4)?,
+            0xdc => Token::Sequence(self.number(2)? as usize),
+            0xdd => Token::Sequence(self.number(4)? as usize),
+            0xde => Token::Map(self.number(2)? as usize),
+            0xdf => Token::Map(self.number(4)? as usize),
+            0xe0..=0xff => Token::Number(f64::from(code as i8)),
+            _ => return Err(BAD_FORMAT),
+        })
+    }
+
+    fn take(&mut self, len: usize) -> Result<&'a [u8], &'static str> {
+        self.0.split_off(..len).ok_or("Missing bytes in input.")
+    }
+
+    /// Reads a big-endian unsigned integer of `bytes` bytes.
+    fn number(&mut self, bytes: usize) -> Result<u64, &'static str> {
+        Ok(self.take(bytes)?.iter().fold(0, |n, byte| n << 8 | u64::from(*byte)))
+    }
+
+    /// Reads a string whose length has `bytes` bytes.
+    fn string(&mut self, bytes: usize) -> Result<Token<'a>, &'static str> {
+        let len = self.number(bytes)? as usize;
+        self.take(len).map(Token::String)
+    }
 }
 
 struct Reader<'a> {
     lua: &'a Lua,
-    data: &'a [u8],
-    at: usize,
+    tokens: Tokens<'a>,
     shared: &'a SharedState,
 }
 
-impl<'a> Reader<'a> {
-    fn take(&mut self, len: usize) -> mlua::Result<&'a [u8]> {
-        let bytes = self.at.checked_add(len).and_then(|end| self.data.get(self.at..end));
-        let bytes = bytes.ok_or_else(|| error_here(self.lua, "Missing bytes in input."))?;
-        self.at += len;
-        Ok(bytes)
-    }
-
-    /// Reads a big-endian unsigned integer of `bytes` bytes.
-    fn number(&mut self, bytes: usize) -> mlua::Result<u64> {
-        Ok(self.take(bytes)?.iter().fold(0, |n, byte| n << 8 | u64::from(*byte)))
-    }
-
+impl Reader<'_> {
     fn value(&mut self, depth: usize) -> mlua::Result<Value> {
         if depth > UNPACK_DEPTH_MAX {
-            return Err(error_here(self.lua, "Bad data format in input."));
+            return Err(error_here(self.lua, BAD_FORMAT));
         }
-        self.shared.charge(2)?;
-        let code = self.take(1)?[0];
-        Ok(match code {
-            0x00..=0x7f => Value::Number(f64::from(code)),
-            0x80..=0x8f => self.map(usize::from(code & 0xf), depth)?,
-            0x90..=0x9f => self.sequence(usize::from(code & 0xf), depth)?,
-            0xa0..=0xbf => self.string(usize::from(code & 0x1f))?,
-            0xc0 => Value::Nil,
-            0xc2 => Value::Boolean(false),
-            0xc3 => Value::Boolean(true),
-            0xca => Value::Number(f64::from(f32::from_bits(self.number(4)? as u32))),
-            0xcb => Value::Number(f64::from_bits(self.number(8)?)),
-            0xcc..=0xcf => Value::Number(self.number(1 << (code - 0xcc))? as f64),
-            0xd0..=0xd3 => {
-                let bytes = 1 << (code - 0xd0);
-                let unused = 64 - 8 * bytes;
-                Value::Number(((self.number(bytes)? << unused) as i64 >> unused) as f64)
-            }
-            0xc4 | 0xd9 => self.sized(1, Self::string)?,
-            0xc5 | 0xda => self.sized(2, Self::string)?,
-            0xc6 | 0xdb => self.sized(4, Self::string)?,
-            0xdc => self.sized(2, |reader, len| reader.sequence(len, depth))?,
-            0xdd => self.sized(4, |reader, len| reader.sequence(len, depth))?,
-            0xde => self.sized(2, |reader, len| reader.map(len, depth))?,
-            0xdf => self.sized(4, |reader, len| reader.map(len, depth))?,
-            0xe0..=0xff => Value::Number(f64::from(code as i8)),
-            _ => return Err(error_here(self.lua, "Bad data format in input.")),
+        self.shared.charge(VALUE_STEPS)?;
+        Ok(match self.tokens.next().map_err(|text| error_here(self.lua, text))? {
+            Token::Nil => Value::Nil,
+            Token::Boolean(yes) => Value::Boolean(yes),
+            Token::Number(x) => Value::Number(x),
+            Token::String(bytes) => Value::String(self.lua.create_string(bytes)?),
+            Token::Sequence(len) => self.sequence(len, depth)?,
+            Token::Map(len) => self.map(len, depth)?,
         })
-    }
-
-    fn sized(
-        &mut self,
-        bytes: usize,
-        take: impl FnOnce(&mut Self, usize) -> mlua::Result<Value>,
-    ) -> mlua::Result<Value> {
-        let len = self.number(bytes)? as usize;
-        take(self, len)
-    }
-
-    fn string(&mut self, len: usize) -> mlua::Result<Value> {
-        let bytes = self.take(len)?;
-        self.lua.create_string(bytes).map(Value::String)
     }
 
     fn sequence(&mut self, len: usize, depth: usize) -> mlua::Result<Value> {
@@ -329,7 +365,7 @@ impl<'a> Reader<'a> {
             let (key, value) = (self.value(depth + 1)?, self.value(depth + 1)?);
             let is_nan = matches!(key, Value::Number(x) if x.is_nan());
             if key.is_nil() || is_nan {
-                return Err(error_here(self.lua, "Bad data format in input."));
+                return Err(error_here(self.lua, BAD_FORMAT));
             }
             table.raw_set(key, value)?;
         }

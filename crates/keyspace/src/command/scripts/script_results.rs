@@ -3,7 +3,7 @@
 use quorate_data::error::CommandError;
 use quorate_data::level::Behaviour;
 use quorate_script::mlua::{self, Table, Value};
-use quorate_script::ordered_len;
+use quorate_script::{ScriptValue, is_array, ordered_len};
 
 use crate::command::reply::Reply;
 
@@ -16,18 +16,30 @@ const DEPTH_MAX: usize = 500;
 /// # Errors
 /// If Lua runs out of memory. Part of the reply may have been written.
 pub(crate) fn to_reply(
-    value: &Value,
+    value: ScriptValue<'_>,
     resp3: bool,
     level: &Behaviour,
     reply: &mut Reply<'_>,
 ) -> mlua::Result<()> {
-    Writer { resp3, stops_at_limit: level.measures_contents, reply }.put(value, 0)
+    match value {
+        ScriptValue::Text(text) => reply.bulk(text),
+        ScriptValue::Lua(value) => Writer {
+            resp3,
+            stops_at_limit: level.measures_contents,
+            skips_markers_of_arrays: level.charges_commands,
+            reply,
+        }
+        .put(value, 0)?,
+    }
+    Ok(())
 }
 
 struct Writer<'a, 'b> {
     resp3: bool,
     /// Tables can contain each other many times, so a small result can have any number of elements.
     stops_at_limit: bool,
+    /// Looking for a marker allocates, and that can fail. The released cluster versions keep that failure.
+    skips_markers_of_arrays: bool,
     reply: &'a mut Reply<'b>,
 }
 
@@ -51,12 +63,12 @@ impl Writer<'_, '_> {
     }
 
     fn put_table(&mut self, table: &Table, depth: usize) -> mlua::Result<()> {
-        if self.put_marked(table, depth)? {
+        if !(self.skips_markers_of_arrays && is_array(table)) && self.put_marked(table, depth)? {
             return Ok(());
         }
         // Count first instead of collecting: only a few Lua references may be alive at a time (see `quorate-script`).
         let mut len = 0;
-        while !table.raw_get::<Value>(len + 1)?.is_nil() {
+        while table.raw_get::<Option<bool>>(len + 1)?.is_some() {
             len += 1;
         }
         self.reply.array(len);

@@ -7,7 +7,8 @@ use quorate_data::level::Behaviour;
 use quorate_data::number::parse_i64;
 use quorate_data::random::Random;
 use quorate_script::{
-    Code, FLAGS, Invocation, LogBuffer, RunOptions, SOURCE_BYTES_MAX, ScriptError, Sha, SharedState, mlua,
+    Code, FLAGS, Invocation, LogBuffer, RunOptions, SOURCE_BYTES_MAX, ScriptError, ScriptValue, Sha,
+    SharedState, mlua,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -243,7 +244,7 @@ pub(crate) fn run(
 
 /// Replies with the value that a script has returned, or with its error.
 pub(super) fn put_result(
-    result: Result<(&mlua::Value, bool), ScriptError>,
+    result: Result<(ScriptValue<'_>, bool), ScriptError>,
     kind: ReplyKind,
     level: &'static Behaviour,
     failed: &dyn Fn(&ScriptError) -> CommandError,
