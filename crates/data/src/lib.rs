@@ -12,10 +12,12 @@
 //! | [`listpack`], [`rdb`] | Redis's formats, for stream nodes, `DUMP`, `RESTORE` and RDB files |
 //! | [`number`], [`glob`], [`random`] | Redis-compatible number parsing and formatting, glob patterns, and a deterministic random generator |
 //! | [`varint`] | variable-length integers for stored formats |
+//! | [`cpu`] | vector instructions that depend on the CPU |
 //! | [`error`] | error replies |
 //! | [`level`] | the cluster version and its feature flags |
 
 pub mod collection;
+pub mod cpu;
 pub mod encodings;
 pub mod error;
 pub mod glob;

@@ -11,7 +11,7 @@ mod estimate;
 mod sparse;
 
 use self::estimate::Histogram;
-use crate::error::CommandError;
+use crate::{cpu::with_wide_vectors, error::CommandError};
 
 /// Number of registers.
 pub const REGISTERS: usize = 1 << INDEX_BITS;
@@ -109,14 +109,15 @@ pub fn count(bytes: &[u8]) -> Result<u64> {
         let estimate = bytes[ESTIMATE_AT..HEADER_LEN].try_into().expect("eight bytes");
         return Ok(u64::from_le_bytes(estimate));
     }
-    let mut histogram = Histogram::default();
     if is_dense(bytes) {
-        for_each_dense(bytes, |i, value| histogram.add(i, value));
-    } else {
-        for run in sparse::runs(bytes) {
-            let run = run?;
-            histogram.add_run(run.value, run.len);
-        }
+        let mut union = Union::default();
+        union.merge(bytes)?;
+        return Ok(union.count());
+    }
+    let mut histogram = Histogram::default();
+    for run in sparse::runs(bytes) {
+        let run = run?;
+        histogram.add(run.value, run.len);
     }
     Ok(histogram.estimate())
 }
@@ -136,7 +137,10 @@ impl Union {
     /// Merges a HyperLogLog into the union.
     pub fn merge(&mut self, bytes: &[u8]) -> Result<()> {
         if is_dense(bytes) {
-            for_each_dense(bytes, |i, value| self.0[i] = self.0[i].max(value));
+            with_wide_vectors(
+                #[inline(always)]
+                || merge_dense(&mut self.0, &bytes[HEADER_LEN..]),
+            );
             return Ok(());
         }
         let mut at = 0;
@@ -152,9 +156,11 @@ impl Union {
 
     /// The estimated cardinality of the union.
     pub fn count(&self) -> u64 {
-        let mut histogram = Histogram::default();
-        self.0.iter().enumerate().for_each(|(i, &value)| histogram.add(i, value));
-        histogram.estimate()
+        with_wide_vectors(
+            #[inline(always)]
+            || Histogram::of(&self.0),
+        )
+        .estimate()
     }
 
     /// All registers.
@@ -237,15 +243,36 @@ fn dense_word(bytes: &[u8], index: u16) -> (u16, u32) {
     (u16::from_le_bytes([bytes[at], second]), u32::from(index) * 6 % 8)
 }
 
-/// Calls `take` with the index and value of each dense register.
-fn for_each_dense(bytes: &[u8], mut take: impl FnMut(usize, u8)) {
-    let (packed, _) = bytes[HEADER_LEN..].as_chunks::<3>();
-    for (i, &[a, b, c]) in packed.iter().enumerate() {
-        let word = u32::from_le_bytes([a, b, c, 0]);
-        for k in 0..4 {
-            take(4 * i + k, (word >> (6 * k) & 0x3f) as u8);
+/// Raises each of `registers` to its value in the dense encoding `packed`.
+#[inline(always)]
+fn merge_dense(registers: &mut [u8; REGISTERS], packed: &[u8]) {
+    const BLOCK: usize = 512;
+    const PACKED_BLOCK: usize = BLOCK / 8 * 6;
+    let (mut padded, mut words, mut values) = ([0; PACKED_BLOCK + 2], [0; BLOCK / 8], [[0; 8]; BLOCK / 8]);
+    for (registers, packed) in
+        registers.as_chunks_mut::<BLOCK>().0.iter_mut().zip(packed.as_chunks::<PACKED_BLOCK>().0)
+    {
+        // Separate loops over a block, because the compiler vectorizes those.
+        padded[..PACKED_BLOCK].copy_from_slice(packed);
+        for (i, word) in words.iter_mut().enumerate() {
+            *word = u64::from_le_bytes(padded[6 * i..6 * i + 8].try_into().expect("eight bytes"));
+        }
+        for i in 0..words.len() {
+            values[i] = spread(words[i]).to_le_bytes();
+        }
+        let values = values.as_flattened();
+        for i in 0..BLOCK {
+            registers[i] = registers[i].max(values[i]);
         }
     }
+}
+
+/// Moves each of the first eight registers of 6 bits into a byte of its own.
+#[inline(always)]
+fn spread(word: u64) -> u64 {
+    let halves = word & 0xff_ffff | word << 8 & 0x00ff_ffff_0000_0000;
+    let quarters = halves & 0x0000_0fff_0000_0fff | halves << 4 & 0x0fff_0000_0fff_0000;
+    quarters & 0x003f_003f_003f_003f | quarters << 2 & 0x3f00_3f00_3f00_3f00
 }
 
 /// Formats the runs of a sparse HyperLogLog for `PFDEBUG DECODE`.

@@ -20,9 +20,32 @@ struct Index(Box<[Option<Bucket>; BUCKETS]>);
 #[derive(Clone, Copy)]
 struct Bucket {
     fingerprint: Fingerprint,
-    /// The fingerprint alone identifies the name: it covers every byte, and all of them are letters.
-    is_exact: bool,
+    symbols: Symbols,
     command: &'static Command,
+}
+
+/// The bytes of a name that its fingerprint does not identify. It identifies up to 16 letters, in either case.
+#[derive(Clone, Copy)]
+enum Symbols {
+    None,
+    /// One that is not a letter, as in `EVAL_RO` and `JSON.GET`.
+    One {
+        at: u8,
+        byte: u8,
+    },
+    Unknown,
+}
+
+impl Symbols {
+    fn of(name: &[u8]) -> Self {
+        let mut others = (0..).zip(name).filter(|(_, byte)| !byte.is_ascii_alphabetic());
+        match (others.next(), others.next()) {
+            _ if name.len() > 16 => Self::Unknown,
+            (None, _) => Self::None,
+            (Some((at, &byte)), None) => Self::One { at, byte },
+            _ => Self::Unknown,
+        }
+    }
 }
 
 static INDEX: LazyLock<Index> = LazyLock::new(|| {
@@ -33,8 +56,8 @@ static INDEX: LazyLock<Index> = LazyLock::new(|| {
         let free = (fingerprint.bucket()..)
             .find(|i| buckets[i % BUCKETS].is_none())
             .expect("half of the buckets are free");
-        let is_exact = name.len() <= 16 && name.iter().all(u8::is_ascii_alphabetic);
-        buckets[free % BUCKETS] = Some(Bucket { fingerprint, is_exact, command });
+        let symbols = Symbols::of(name);
+        buckets[free % BUCKETS] = Some(Bucket { fingerprint, symbols, command });
     }
     Index(buckets)
 });
@@ -44,8 +67,13 @@ static INDEX: LazyLock<Index> = LazyLock::new(|| {
 pub fn lookup(name: &[u8]) -> Option<&'static Command> {
     let (wanted, buckets) = (Fingerprint::of(name)?, &INDEX.0);
     let mut i = wanted.bucket();
-    while let Some(Bucket { fingerprint, is_exact, command }) = &buckets[i % BUCKETS] {
-        if *fingerprint == wanted && (*is_exact || command.name.as_bytes().eq_ignore_ascii_case(name)) {
+    while let Some(Bucket { fingerprint, symbols, command }) = &buckets[i % BUCKETS] {
+        let is_confirmed = || match symbols {
+            Symbols::None => true,
+            Symbols::One { at, byte } => name[usize::from(*at)] == *byte,
+            Symbols::Unknown => command.name.as_bytes().eq_ignore_ascii_case(name),
+        };
+        if *fingerprint == wanted && is_confirmed() {
             return Some(command);
         }
         i += 1;

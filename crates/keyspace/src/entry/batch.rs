@@ -247,6 +247,13 @@ impl BatchBuilder {
         Self::with_buffer(Vec::new())
     }
 
+    /// An empty batch with room for one element with about `bytes` of arguments.
+    #[must_use]
+    pub fn with_room(bytes: usize) -> Self {
+        const FRAMING_BYTES: usize = 32;
+        Self::with_buffer(Vec::with_capacity(HEADER_LEN + FRAMING_BYTES + bytes))
+    }
+
     /// An empty batch that reuses a buffer. The contents of the buffer are discarded.
     #[must_use]
     pub fn with_buffer(mut payload: Vec<u8>) -> Self {

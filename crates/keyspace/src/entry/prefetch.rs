@@ -39,6 +39,29 @@ impl Keyspace {
         black_box(new.iter().fold(0, |sum, (db, hash)| sum ^ db.watch_versions.last(*hash)));
     }
 
+    /// The hashes of at most [`GROUP`] keys of one command, which is about to use all of them. Prefetches their records and, if the command
+    /// `inserts`, what the insertion of a missing key will change.
+    pub(crate) fn hash_and_prefetch<'a>(
+        &self,
+        db: usize,
+        keys: impl Iterator<Item = &'a [u8]>,
+        inserts: bool,
+    ) -> [u64; GROUP] {
+        let table = &self.databases[db].table;
+        let (mut places, mut len) = ([(table, 0); GROUP], 0);
+        for (place, key) in places.iter_mut().zip(keys) {
+            (place.1, len) = (self.hash(key), len + 1);
+        }
+        if len > 1 {
+            table::touch(&places[..len], |n| {
+                if inserts {
+                    table.prefetch_insert(places[n].1)
+                }
+            });
+        }
+        places.map(|(_, hash)| hash)
+    }
+
     fn worth_prefetching<'a>(
         &self,
         keys: impl Iterator<Item = KeyName<'a>>,

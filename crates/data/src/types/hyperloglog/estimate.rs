@@ -4,25 +4,48 @@
 
 use super::{REGISTERS, RUN_BITS};
 
-/// The number of registers with each value. Adjacent registers use four separate tables, so that increments of the same counter do not
-/// stall the CPU pipeline.
-pub(super) struct Histogram([[u32; 64]; 4]);
+/// The number of registers with each value.
+pub(super) struct Histogram([u32; 64]);
 
 impl Default for Histogram {
     fn default() -> Self {
-        Self([[0; 64]; 4])
+        Self([0; 64])
     }
 }
 
 impl Histogram {
-    /// Counts register `i`.
-    pub(super) fn add(&mut self, i: usize, value: u8) {
-        self.0[i % 4][usize::from(value % 64)] += 1;
+    /// Counts all registers. They have few different values, so one vectorized pass for each value is faster than one pass for all.
+    #[inline(always)]
+    pub(super) fn of(registers: &[u8; REGISTERS]) -> Self {
+        const COLUMNS: usize = 128;
+        const BLOCK: usize = 8 * COLUMNS;
+        let mut histogram = Self::default();
+        for block in registers.as_chunks::<BLOCK>().0 {
+            let (mut least, mut most) = (u8::MAX, 0);
+            for value in block {
+                (least, most) = (least.min(*value), most.max(*value));
+            }
+            for value in least..=most {
+                // Counting in bytes first keeps the vectors full.
+                let mut by_column = [0_u8; COLUMNS];
+                for (column, matches) in by_column.iter_mut().enumerate() {
+                    for row in block.as_chunks::<COLUMNS>().0 {
+                        *matches += u8::from(row[column] == value);
+                    }
+                }
+                let mut count = 0;
+                for matches in by_column {
+                    count += u32::from(matches);
+                }
+                histogram.add(value, count as usize);
+            }
+        }
+        histogram
     }
 
     /// Counts `len` registers with the same value.
-    pub(super) fn add_run(&mut self, value: u8, len: usize) {
-        self.0[0][usize::from(value % 64)] += len as u32;
+    pub(super) fn add(&mut self, value: u8, len: usize) {
+        self.0[usize::from(value % 64)] += len as u32;
     }
 
     /// Estimates the cardinality. See Ertl, "New cardinality estimation algorithms for HyperLogLog sketches", section 4.
@@ -30,8 +53,7 @@ impl Histogram {
         /// 1 / (2 ln 2).
         const ALPHA: f64 = 0.721_347_520_444_481_7;
         const M: f64 = REGISTERS as f64;
-        let of =
-            |value: u32| -> f64 { self.0.iter().map(|counts| counts[value as usize]).sum::<u32>().into() };
+        let of = |value: u32| f64::from(self.0[value as usize]);
         let mut z = M * tau((M - of(RUN_BITS + 1)) / M);
         for value in (1..=RUN_BITS).rev() {
             z = (z + of(value)) * 0.5;

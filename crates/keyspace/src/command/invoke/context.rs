@@ -347,10 +347,20 @@ impl<'a> ReadCtx<'a> {
 
     /// The record of a live key, without counting an access.
     pub(crate) fn peek_in(&self, db: usize, key: &[u8]) -> Option<&'a Record> {
-        let record = self.keyspace.live(db, self.hash(key), key);
+        self.peek_hashed(db, self.hash(key), key)
+    }
+
+    /// Like [`Self::record_in`] for the selected database, if the caller has the hash of the key.
+    pub(crate) fn hashed_record(&self, hash: u64, key: &[u8]) -> Option<&'a Record> {
+        self.peek_hashed(self.db, hash, key).inspect(|record| self.keyspace.record_access(self.db, record))
+    }
+
+    #[inline]
+    fn peek_hashed(&self, db: usize, hash: u64, key: &[u8]) -> Option<&'a Record> {
+        let record = self.keyspace.live(db, hash, key);
         self.lookups.record(key, record.is_some());
         if record.is_none() {
-            self.keyspace.record_miss(db, self.hash(key), key);
+            self.keyspace.record_miss(db, hash, key);
         }
         if is_injected(Bug::ExpiryOutsideTheLog) {
             return record.filter(|record| !is_past(record.expire_at_ms(), self.now_ms));

@@ -113,15 +113,41 @@ fn reply_distance(reply: &mut Reply<'_>, distance: f64) {
 
 fn reply_point(reply: &mut Reply<'_>, point: Point) {
     reply.array(2);
-    reply.double_text(&format_degrees(point.longitude));
-    reply.double_text(&format_degrees(point.latitude));
+    for degrees in [point.longitude, point.latitude] {
+        reply.double_text(format_degrees(degrees, &mut [0; _]));
+    }
 }
 
-/// Formats a coordinate with up to 17 decimal places, as Redis does.
-fn format_degrees(degrees: f64) -> String {
-    let text = format!("{degrees:.17}");
-    let text = text.trim_end_matches('0').trim_end_matches('.');
-    if text == "-0" { "0".to_owned() } else { text.to_owned() }
+/// Formats a coordinate with up to 17 decimal places, as Redis does. The standard library would need big numbers for that many digits.
+fn format_degrees(degrees: f64, text: &mut [u8; 24]) -> &str {
+    const PLACES: u32 = 17;
+    const ONE: u64 = 10_u64.pow(PLACES);
+    const MANTISSA_BITS: u32 = 52;
+    debug_assert!(degrees.abs() <= 180.0, "a decoded point is within the limits");
+    // The magnitude is `mantissa / 2^shift`. Beyond the largest shift it rounds to 0.
+    let bits = degrees.abs().to_bits();
+    let mantissa = bits & ((1 << MANTISSA_BITS) - 1) | 1 << MANTISSA_BITS;
+    let shift = (1023 + MANTISSA_BITS - (bits >> MANTISSA_BITS) as u32).min(127);
+    let exact = u128::from(mantissa) * u128::from(ONE);
+    let is_odd = exact >> shift & 1;
+    let scaled = ((exact + (1 << (shift - 1)) - 1 + is_odd) >> shift) as u64;
+
+    let mut len = 0;
+    let mut put = |part: &str| {
+        text[len..len + part.len()].copy_from_slice(part.as_bytes());
+        len += part.len();
+    };
+    if degrees < 0.0 && scaled > 0 {
+        put("-");
+    }
+    let mut digits = itoa::Buffer::new();
+    put(digits.format(scaled / ONE));
+    if !scaled.is_multiple_of(ONE) {
+        put(".");
+        // The leading 1 keeps the zeros after it.
+        put(digits.format(ONE + scaled % ONE)[1..].trim_end_matches('0'));
+    }
+    str::from_utf8(&text[..len]).expect("digits are ASCII")
 }
 
 #[cfg(test)]
@@ -138,7 +164,25 @@ mod tests {
             (0.000003814697265625, "0.00000381469726562"),
         ];
         for (degrees, text) in cases {
-            assert_eq!(format_degrees(degrees), text);
+            assert_eq!(format_degrees(degrees, &mut [0; _]), text);
+        }
+    }
+
+    #[test]
+    fn degrees_are_rounded_as_by_the_standard_library() {
+        let mut random = quorate_data::random::Random::new(1);
+        for _ in 0..20_000 {
+            // Few significant bits give exact ties.
+            let fraction =
+                (random.next_u64() >> random.below(64)) as f64 / (1_u128 << random.below(90)) as f64;
+            for degrees in [fraction % 180.0, -fraction % 180.0] {
+                let expected = format!("{degrees:.17}");
+                let expected = expected.trim_end_matches('0').trim_end_matches('.');
+                assert_eq!(
+                    format_degrees(degrees, &mut [0; _]),
+                    if expected == "-0" { "0" } else { expected }
+                );
+            }
         }
     }
 }

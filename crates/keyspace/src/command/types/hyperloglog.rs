@@ -1,7 +1,7 @@
 //! Commands on HyperLogLogs, which are strings.
 
 use quorate_data::error::CommandError;
-use quorate_data::types::hyperloglog::{self, Corrupted, RegisterUpdate, Union};
+use quorate_data::types::hyperloglog::{self, RegisterUpdate, Union};
 use quorate_data::types::string::Str;
 use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
@@ -10,7 +10,6 @@ use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
-use crate::state::table::Record;
 
 type Outcome = Result<(), CommandError>;
 
@@ -72,10 +71,7 @@ pub(crate) fn pfadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 /// with the value.
 pub(crate) fn pfcount(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let count = match ctx.args.get(1..).unwrap_or_default() {
-        [key] => match ctx.get_string(key)? {
-            Some(string) => estimate(ctx, key, bytes_of(string)?)?,
-            None => 0,
-        },
+        [key] => estimate(ctx, key)?,
         keys => {
             let mut union = Union::default();
             for key in keys {
@@ -91,14 +87,15 @@ pub(crate) fn pfcount(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 }
 
 /// The estimate for one key, using the node-local cache.
-fn estimate(ctx: &ReadCtx<'_>, key: &[u8], bytes: &[u8]) -> Result<u64, Corrupted> {
-    let keyspace = ctx.keyspace;
-    let record = keyspace.live(ctx.db(), keyspace.hash(key), key);
+fn estimate(ctx: &ReadCtx<'_>, key: &[u8]) -> Result<u64, CommandError> {
+    let (keyspace, hash) = (ctx.keyspace, ctx.keyspace.hash(key));
+    let Some(record) = ctx.hashed_record(hash, key) else { return Ok(0) };
+    let bytes = bytes_of(record.value.as_string()?)?;
     // A key that the current command has changed may change again under the same version, so it is not cached.
-    let version = record.map_or(0, Record::version);
+    let version = record.version();
     let settled = version <= keyspace.version();
     // Clients cannot craft colliding ids: the seed depends on the cluster's secret.
-    let id = xxh3_64_with_seed(key, keyspace.hash(key).wrapping_add(ctx.db() as u64));
+    let id = xxh3_64_with_seed(key, hash.wrapping_add(ctx.db() as u64));
     if settled && let Some(count) = keyspace.hll_cache.get(id, version) {
         return Ok(count);
     }

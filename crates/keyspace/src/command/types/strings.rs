@@ -430,12 +430,24 @@ pub(crate) fn getset(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
 pub(crate) fn mget(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let keys = ctx.args.get(1..).unwrap_or_default();
     reply.array(keys.len());
-    for key in keys {
+    // A workspace records each hashed key, and must not get those after the limit of the reply.
+    let group_len = if ctx.keyspace.access_set.is_some() { 1 } else { GROUP };
+    for group in keys.chunks(group_len) {
         if reply.is_too_large() {
             break;
         }
-        // A key of another type is null, not an error.
-        reply_string(ctx.get_string(key).unwrap_or(None), reply);
+        for (key, hash) in
+            group.iter().zip(ctx.keyspace.hash_and_prefetch(ctx.db(), group.iter().copied(), false))
+        {
+            if reply.is_too_large() {
+                break;
+            }
+            // A key of another type is null, not an error.
+            reply_string(
+                ctx.hashed_record(hash, key).and_then(|record| record.value.as_string().ok()),
+                reply,
+            );
+        }
     }
     Ok(())
 }
@@ -466,12 +478,12 @@ fn key_value_pairs<'a>(args: &'a [&'a [u8]], command: &str) -> Result<&'a [[&'a 
 }
 
 fn store_pairs(ctx: &mut WriteCtx<'_>, pairs: &[[&[u8]; 2]]) {
+    let db = ctx.db();
     for group in pairs.chunks(GROUP) {
-        if group.len() == GROUP {
-            ctx.keyspace.prefetch_for_insert(group.iter().map(|[key, _]| (ctx.db(), *key)));
-        }
-        for [key, value] in group {
-            store(ctx, key, value, Expiry::Clear);
+        let hashes = ctx.keyspace.hash_and_prefetch(db, group.iter().map(|[key, _]| *key), true);
+        for ([key, value], hash) in group.iter().zip(hashes) {
+            ctx.keyspace.set_bytes(db, hash, key, value, Expiry::Clear);
+            ctx.notify(NotifyFlags::STRING, "set", key);
         }
     }
 }

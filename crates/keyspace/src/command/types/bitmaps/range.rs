@@ -2,6 +2,7 @@
 
 use std::ops::Range;
 
+use quorate_data::cpu::with_wide_vectors;
 use quorate_data::error::CommandError;
 
 /// The unit of a range's bounds.
@@ -58,7 +59,16 @@ impl BitRange {
 pub(super) fn count_ones(bytes: &[u8], bits: Range<usize>) -> usize {
     let (first, inner, last) = split(bytes, bits);
     let (words, rest) = inner.as_chunks::<8>();
-    let words: usize = words.iter().map(|word| u64::from_ne_bytes(*word).count_ones() as usize).sum();
+    let words = with_wide_vectors(
+        #[inline(always)]
+        || {
+            let mut count = 0;
+            for word in words {
+                count += u64::from_ne_bytes(*word).count_ones() as usize;
+            }
+            count
+        },
+    );
     let edges = [first.1, last.1].into_iter().chain(rest.iter().copied());
     words + edges.map(|byte| byte.count_ones() as usize).sum::<usize>()
 }
