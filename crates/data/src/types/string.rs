@@ -11,6 +11,8 @@ pub const STRING_BYTES_MAX: usize = 512 << 20;
 
 /// The maximum length that is stored inline, in bytes.
 const INLINE_BYTES_MAX: usize = 22;
+/// The maximum length that a clone copies, in bytes. The reference counts of a shared string would be a large part of its memory.
+const OWNED_BYTES_MAX: usize = 256;
 /// Longest string that `OBJECT ENCODING` calls `embstr`, in bytes.
 const EMBSTR_BYTES_MAX: usize = 44;
 /// The maximum spare capacity that a growing string reserves, in bytes.
@@ -26,8 +28,8 @@ const LAYOUT_CHANGED: u8 = 2;
 
 /// A string value. It occupies 24 bytes, which hold an integer, up to 22 inline bytes, or a pointer.
 ///
-/// Clones share the bytes, so a snapshot costs nothing until the string changes. The encoding that `OBJECT ENCODING` reports depends on the
-/// history of the value, so it is part of the state ([`Str::layout`]).
+/// Clones share the bytes of a long string, so a snapshot costs nothing until it changes. The encoding that `OBJECT ENCODING` reports
+/// depends on the history of the value, so it is part of the state ([`Str::layout`]).
 #[derive(Clone)]
 pub struct Str(Repr);
 
@@ -39,10 +41,12 @@ enum Repr {
     Int(i64),
     /// At most [`INLINE_BYTES_MAX`] bytes.
     Inline(Inline),
-    /// More than [`INLINE_BYTES_MAX`] bytes, as SET stored them: one allocation.
+    /// More than [`INLINE_BYTES_MAX`] and at most [`OWNED_BYTES_MAX`] bytes, as SET stored them.
+    Owned(Box<[u8]>),
+    /// More than [`OWNED_BYTES_MAX`] bytes, as SET stored them: one allocation.
     Shared(Arc<[u8]>),
     /// More than [`INLINE_BYTES_MAX`] and at most [`EMBSTR_BYTES_MAX`] bytes, reported as `raw`.
-    Raw(Arc<[u8]>),
+    Raw(Box<[u8]>),
     /// More than [`INLINE_BYTES_MAX`] bytes that have been modified in place, with spare capacity.
     Heap(Arc<Vec<u8>>),
 }
@@ -94,11 +98,11 @@ impl Str {
     /// Creates a string that is never stored as an integer, as INCRBYFLOAT does.
     #[must_use]
     pub fn text(bytes: &[u8]) -> Self {
-        if bytes.len() <= INLINE_BYTES_MAX {
-            Self(Repr::Inline(Inline::new(bytes, false)))
-        } else {
-            Self(Repr::Shared(bytes.into()))
-        }
+        Self(match bytes.len() {
+            ..=INLINE_BYTES_MAX => Repr::Inline(Inline::new(bytes, false)),
+            len if len <= OWNED_BYTES_MAX => Repr::Owned(bytes.into()),
+            _ => Repr::Shared(bytes.into()),
+        })
     }
 
     /// Creates a string with the `raw` encoding, as if it had been modified in place.
@@ -116,16 +120,12 @@ impl Str {
     /// Overwrites the string without allocating, if it is unshared and has the same length as `bytes`. Returns whether it did. This is the
     /// fast path for a key that is SET repeatedly.
     pub fn overwrite(&mut self, bytes: &[u8]) -> bool {
-        match &mut self.0 {
-            Repr::Shared(old) if old.len() == bytes.len() => match Arc::get_mut(old) {
-                Some(old) => {
-                    old.copy_from_slice(bytes);
-                    true
-                }
-                None => false,
-            },
-            _ => false,
-        }
+        let old = match &mut self.0 {
+            Repr::Owned(old) => Some(&mut **old),
+            Repr::Shared(old) => Arc::get_mut(old),
+            _ => None,
+        };
+        old.filter(|old| old.len() == bytes.len()).map(|old| old.copy_from_slice(bytes)).is_some()
     }
 
     /// Prefetches the first 64 bytes, and the reference counts before them, into the CPU cache.
@@ -133,7 +133,11 @@ impl Str {
     pub fn prefetch(&self) {
         match &self.0 {
             Repr::Int(_) | Repr::Inline(_) => {}
-            Repr::Shared(bytes) | Repr::Raw(bytes) => {
+            Repr::Owned(bytes) | Repr::Raw(bytes) => {
+                prefetch(bytes.as_ptr());
+                prefetch(bytes.as_ptr().wrapping_add(bytes.len().min(64) - 1));
+            }
+            Repr::Shared(bytes) => {
                 prefetch(bytes.as_ptr().wrapping_sub(2 * size_of::<usize>()));
                 prefetch(bytes.as_ptr().wrapping_add(bytes.len().min(64) - 1));
             }
@@ -147,7 +151,8 @@ impl Str {
         match &self.0 {
             Repr::Int(number) => itoa::Buffer::new().format(*number).len(),
             Repr::Inline(inline) => inline.len(),
-            Repr::Shared(bytes) | Repr::Raw(bytes) => bytes.len(),
+            Repr::Owned(bytes) | Repr::Raw(bytes) => bytes.len(),
+            Repr::Shared(bytes) => bytes.len(),
             Repr::Heap(bytes) => bytes.len(),
         }
     }
@@ -169,7 +174,8 @@ impl Str {
                 &scratch[..text.len()]
             }
             Repr::Inline(inline) => &inline.bytes[..inline.len()],
-            Repr::Shared(bytes) | Repr::Raw(bytes) => bytes,
+            Repr::Owned(bytes) | Repr::Raw(bytes) => bytes,
+            Repr::Shared(bytes) => bytes,
             Repr::Heap(bytes) => bytes,
         }
     }
@@ -180,7 +186,8 @@ impl Str {
         match &self.0 {
             Repr::Int(_) => None,
             Repr::Inline(inline) => Some(&inline.bytes[..inline.len()]),
-            Repr::Shared(bytes) | Repr::Raw(bytes) => Some(bytes),
+            Repr::Owned(bytes) | Repr::Raw(bytes) => Some(bytes),
+            Repr::Shared(bytes) => Some(bytes),
             Repr::Heap(bytes) => Some(bytes),
         }
     }
@@ -230,7 +237,9 @@ impl Str {
         match &mut self.0 {
             Repr::Inline(inline) => &mut inline.bytes[..len],
             Repr::Heap(bytes) => Arc::get_mut(bytes).expect("just made unshared"),
-            Repr::Int(_) | Repr::Shared(_) | Repr::Raw(_) => unreachable!("just made mutable"),
+            Repr::Int(_) | Repr::Owned(_) | Repr::Shared(_) | Repr::Raw(_) => {
+                unreachable!("just made mutable")
+            }
         }
     }
 
@@ -277,7 +286,7 @@ impl Str {
             Repr::Int(_) => return LAYOUT_INT,
             Repr::Inline(inline) => inline.is_changed(),
             // Longer strings are `raw` anyway, so the flag would distinguish states that no client can tell apart.
-            Repr::Shared(_) => false,
+            Repr::Owned(_) | Repr::Shared(_) => false,
             Repr::Raw(_) => true,
             Repr::Heap(bytes) => bytes.len() <= EMBSTR_BYTES_MAX,
         };
@@ -301,18 +310,19 @@ impl Str {
     #[must_use]
     pub fn is_shared(&self) -> bool {
         match &self.0 {
-            Repr::Int(_) | Repr::Inline(_) => false,
-            Repr::Shared(bytes) | Repr::Raw(bytes) => Arc::strong_count(bytes) > 1,
+            Repr::Int(_) | Repr::Inline(_) | Repr::Owned(_) | Repr::Raw(_) => false,
+            Repr::Shared(bytes) => Arc::strong_count(bytes) > 1,
             Repr::Heap(bytes) => Arc::strong_count(bytes) > 1,
         }
     }
 
-    /// Heap usage in bytes.
+    /// The approximate heap usage in bytes. Apply uses it below cluster version 8, so the formula is frozen.
     #[must_use]
     pub fn memory_bytes(&self) -> usize {
         match &self.0 {
             Repr::Int(_) | Repr::Inline(_) => 0,
-            Repr::Shared(bytes) | Repr::Raw(bytes) => bytes.len() + SHARED_OVERHEAD_BYTES,
+            Repr::Owned(bytes) | Repr::Raw(bytes) => bytes.len() + SHARED_OVERHEAD_BYTES,
+            Repr::Shared(bytes) => bytes.len() + SHARED_OVERHEAD_BYTES,
             Repr::Heap(bytes) => bytes.capacity() + HEAP_OVERHEAD_BYTES,
         }
     }
@@ -338,7 +348,8 @@ impl Footprint for Str {
     fn visit<'a>(&'a self, visitor: &mut Visitor<'a>) {
         match &self.0 {
             Repr::Int(_) | Repr::Inline(_) => {}
-            Repr::Shared(bytes) | Repr::Raw(bytes) => bytes.visit(visitor),
+            Repr::Owned(bytes) | Repr::Raw(bytes) => bytes.visit(visitor),
+            Repr::Shared(bytes) => bytes.visit(visitor),
             Repr::Heap(bytes) => visitor.buffer(bytes),
         }
     }
@@ -346,7 +357,8 @@ impl Footprint for Str {
     fn relocate(&mut self, mover: &mut Mover) {
         match &mut self.0 {
             Repr::Int(_) | Repr::Inline(_) => {}
-            Repr::Shared(bytes) | Repr::Raw(bytes) => bytes.relocate(mover),
+            Repr::Owned(bytes) | Repr::Raw(bytes) => bytes.relocate(mover),
+            Repr::Shared(bytes) => bytes.relocate(mover),
             Repr::Heap(bytes) => bytes.relocate(mover),
         }
     }
@@ -407,7 +419,7 @@ mod tests {
 
     #[test]
     fn a_clone_keeps_its_bytes_when_the_other_changes() {
-        for len in [3, 22, 30, 100] {
+        for len in [3, 22, 30, 100, 300] {
             let mut string = Str::text(&vec![b'a'; len]);
             let snapshot = string.clone();
             string.set_range(0, b"b");
