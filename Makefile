@@ -17,7 +17,7 @@ export RUSTC_WRAPPER ?= $(CURDIR)/tests/rustc-wrapper
 TESTS := tests
 FILTER :=
 MARKS := not extended
-# Process tests mostly wait, so there can be more workers than cores. An idle node uses 5 % of a core.
+# Process tests mostly wait, so there can be more workers than cores.
 WORKERS ?= 4
 PYTEST = . .venv/bin/activate && QUORATE_BINARY=$${QUORATE_BINARY:-$(abspath target/debug/quorate)} \
 	pytest -q -n $(WORKERS) --dist loadgroup --no-loadscope-reorder

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut};
@@ -47,11 +48,11 @@ impl MarkSchedule {
 }
 
 /// The write of all marks, unless there are none. It has each mark twice, because a crash may tear the write within one.
-pub(crate) fn write_op(dir: &Path, shards: &BTreeMap<ShardId, Shard>) -> Option<Op> {
+pub(crate) fn write_op(watermark: &Arc<Path>, shards: &BTreeMap<ShardId, Shard>) -> Option<Op> {
     let marks = shards.iter().filter_map(|(id, shard)| Some(encode(*id, shard.commit_mark()?)));
-    let bytes = Vec::from_iter(marks.flatten()).repeat(2);
+    let bytes = Vec::from_iter(marks).as_flattened().repeat(2);
     (!bytes.is_empty()).then(|| Op::Write {
-        path: Watermark::path(dir),
+        path: watermark.clone(),
         offset: MARKS_AT,
         bufs: vec![bytes.into()],
     })
@@ -82,12 +83,14 @@ pub(crate) fn load(disk: &dyn Disk, dir: &Path, shards: &mut BTreeMap<ShardId, S
     Ok(())
 }
 
-fn encode(shard: ShardId, (index, term): IndexTerm) -> Vec<u8> {
-    let mut mark = Vec::with_capacity(MARK_BYTES);
-    mark.put_u32_le(shard.0);
-    mark.put_u64_le(index);
-    mark.put_u64_le(term);
-    mark.put_u32_le(crc32c::crc32c(&mark));
+fn encode(shard: ShardId, (index, term): IndexTerm) -> [u8; MARK_BYTES] {
+    let mut mark = [0; MARK_BYTES];
+    let (fields, checksum) = mark.split_at_mut(MARK_BYTES - 4);
+    let mut out = &mut *fields;
+    out.put_u32_le(shard.0);
+    out.put_u64_le(index);
+    out.put_u64_le(term);
+    checksum.copy_from_slice(&crc32c::crc32c(fields).to_le_bytes());
     mark
 }
 
@@ -107,7 +110,7 @@ mod tests {
         assert_eq!(decode(&mark), Some((ShardId(3), (70, 2))));
         assert_eq!(decode(&[0; MARK_BYTES]), None);
         for bit in 0..MARK_BYTES * 8 {
-            let mut damaged = mark.clone();
+            let mut damaged = mark;
             damaged[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(decode(&damaged), None, "bit {bit}");
         }

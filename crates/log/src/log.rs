@@ -185,8 +185,8 @@ impl Log {
         disk.run(built.ops)?;
         state.finish_group(submitted, Ok(()));
         // The group has replaced the file that had the marks.
-        if let Some(marks) = commit_marks::write_op(dir, &state.shards) {
-            disk.run(vec![marks, Op::Sync { path: Watermark::path(dir) }])?;
+        if let Some(marks) = commit_marks::write_op(&state.watermark_path, &state.shards) {
+            disk.run(vec![marks, Op::Sync { path: state.watermark_path.clone() }])?;
         }
         if let Some((path, len)) = old_tail {
             state.segments.iter_mut().filter(|s| s.path == path).for_each(|s| s.file_bytes = len);
@@ -399,6 +399,11 @@ impl Log {
     /// [`Options::cache_bytes`], because they will be read again. If this is never called, all entries count as released.
     pub fn release(&self, shard: ShardId, index: u64) {
         self.shared.state().release(shard, index);
+    }
+
+    /// Frees most of the cache if nothing was appended since the last call. The cache serves followers that lag behind a stream of writes.
+    pub fn shrink_idle_cache(&self) {
+        self.shared.state().shrink_idle_cache();
     }
 
     /// The term of a live entry or of the last purged one, or `None` for any other index.

@@ -80,26 +80,29 @@ impl Record {
 
     /// Writes the header and returns its checksum, which goes into the next record's header.
     pub(crate) fn seal(&self, seed: u32, lsn: u64, prev: u32, out: &mut BytesMut) -> u32 {
-        let at = out.len();
-        out.put_u32_le(0);
-        out.put_u32_le(prev);
-        out.put_u32_le(self.payload_crc);
-        out.put_u32_le(u32::try_from(self.payload.len()).expect("payloads are limited"));
-        out.put_u8(self.tag as u8);
-        out.put_u8(self.kind);
-        out.put_u16_le(0);
-        out.put_u32_le(self.shard.0);
-        out.put_u64_le(self.term);
-        out.put_u64_le(self.index);
-        let crc = header_crc(seed, lsn, &out[at + 4..]);
-        out[at..at + 4].copy_from_slice(&crc.to_le_bytes());
+        let mut header = [0; HEADER_BYTES];
+        let mut fields = &mut header[4..];
+        fields.put_u32_le(prev);
+        fields.put_u32_le(self.payload_crc);
+        fields.put_u32_le(u32::try_from(self.payload.len()).expect("payloads are limited"));
+        fields.put_u8(self.tag as u8);
+        fields.put_u8(self.kind);
+        fields.put_u16_le(0);
+        fields.put_u32_le(self.shard.0);
+        fields.put_u64_le(self.term);
+        fields.put_u64_le(self.index);
+        let crc = header_crc(seed, lsn, &header[4..]);
+        header[..4].copy_from_slice(&crc.to_le_bytes());
+        out.extend_from_slice(&header);
         crc
     }
 }
 
 fn header_crc(seed: u32, lsn: u64, fields: &[u8]) -> u32 {
-    debug_assert_eq!(fields.len(), HEADER_BYTES - 4);
-    crc32c::crc32c_append(crc32c::crc32c_append(seed, &lsn.to_le_bytes()), fields)
+    let mut covered = [0; 8 + HEADER_BYTES - 4];
+    covered[..8].copy_from_slice(&lsn.to_le_bytes());
+    covered[8..].copy_from_slice(fields);
+    crc32c::crc32c_append(seed, &covered)
 }
 
 /// A record's header as read.
@@ -167,12 +170,9 @@ impl GroupMark {
     }
 
     pub(crate) fn encode(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(GROUP_PAYLOAD_BYTES);
-        out.put_slice(&GROUP_MAGIC);
-        for field in [self.segment, self.lsn, self.durable, self.end] {
-            out.put_u64_le(field);
-        }
-        out.freeze()
+        let [segment, lsn, durable, end] =
+            [self.segment, self.lsn, self.durable, self.end].map(u64::to_le_bytes);
+        Bytes::copy_from_slice([GROUP_MAGIC, segment, lsn, durable, end].as_flattened())
     }
 
     pub(crate) fn decode(mut bytes: &[u8]) -> Option<GroupMark> {

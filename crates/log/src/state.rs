@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_env::{Completion, Op};
@@ -32,12 +33,16 @@ const LARGE_BYTES: u32 = 4 << 20;
 /// Unapplied entries stay cached up to this multiple of [`Options::cache_bytes`].
 const UNRELEASED_FACTOR: u64 = 4;
 
+/// The size of the cache while nothing is appended, if [`Options::cache_bytes`] is not less.
+const IDLE_CACHE_BYTES: u64 = 256 << 10;
+
 /// The most spare files kept for recycling. One snapshot can free several segments.
 pub(crate) const SPARES_MAX: usize = 4;
 
 /// The in-memory state of the log. It runs ahead of the disk: it includes records that are queued but not yet written.
 pub(crate) struct LogState {
     pub dir: PathBuf,
+    pub watermark_path: Arc<Path>,
     pub(crate) options: Options,
     pub(crate) shards: BTreeMap<ShardId, Shard>,
     pub(crate) votes: Votes,
@@ -86,6 +91,8 @@ pub(crate) struct LogState {
     /// Cached entries in LSN order, evicted from the front. Some may already be gone.
     cache_order: VecDeque<(ShardId, u64)>,
     cached_entries: usize,
+    /// The end of the log at the last [`Self::shrink_idle_cache`].
+    end_seen: u64,
     /// The LSNs of large entries that may be cached.
     large: VecDeque<(ShardId, u64)>,
     pub(crate) stats: Stats,
@@ -156,6 +163,7 @@ pub(crate) struct ReadPlan {
 impl LogState {
     pub(crate) fn new(dir: PathBuf, options: Options, run: RunFile, votes: Votes) -> LogState {
         LogState {
+            watermark_path: Watermark::path(&dir),
             dir,
             options,
             shards: BTreeMap::new(),
@@ -187,6 +195,7 @@ impl LogState {
             delivering: false,
             cache_order: VecDeque::new(),
             cached_entries: 0,
+            end_seen: 0,
             large: VecDeque::new(),
             stats: Stats::default(),
         }
@@ -510,7 +519,7 @@ impl LogState {
             ControlOp::RewriteControlFiles => context.vote_ops = self.votes.replace_ops(&self.dir),
             // A corrupt log does not shut down cleanly. Its `run` file stays unchanged.
             ControlOp::Close if self.damage.is_some() => return context,
-            ControlOp::Close => context.marks = commit_marks::write_op(&self.dir, &self.shards),
+            ControlOp::Close => context.marks = commit_marks::write_op(&self.watermark_path, &self.shards),
         }
         context.run = Some(run);
         context
@@ -560,8 +569,8 @@ impl LogState {
             return None;
         }
         // Another queue may replace the file, so this one keeps no handle.
-        let close = Op::Close { path: Watermark::path(&self.dir) };
-        Some(commit_marks::write_op(&self.dir, &self.shards).into_iter().chain([close]).collect())
+        let close = Op::Close { path: self.watermark_path.clone() };
+        Some(commit_marks::write_op(&self.watermark_path, &self.shards).into_iter().chain([close]).collect())
     }
 
     pub(crate) fn finish_marks(&mut self, outcome: Outcome) {
@@ -685,7 +694,19 @@ impl LogState {
         }
     }
 
+    /// Evicts most released entries if nothing was appended since the last call.
+    pub(crate) fn shrink_idle_cache(&mut self) {
+        if std::mem::replace(&mut self.end_seen, self.end) == self.end {
+            self.evict_to(IDLE_CACHE_BYTES.min(self.options.cache_bytes as u64));
+        }
+    }
+
     fn evict(&mut self) {
+        self.evict_to(self.options.cache_bytes as u64);
+    }
+
+    /// Evicts released entries down to `released_max` bytes.
+    fn evict_to(&mut self, released_max: u64) {
         while let Some((shard, lsn)) = self.cache_order.front().copied() {
             let bytes = self.stats.bytes_cached;
             let limit = self.options.cache_bytes as u64;
@@ -695,7 +716,7 @@ impl LogState {
                     // Unapplied entries will be read again soon, so keep them cached longer.
                     let released = log.oldest_cached_is_released();
                     let wanted = if released {
-                        bytes > limit
+                        bytes > released_max
                     } else {
                         bytes > limit.saturating_mul(UNRELEASED_FACTOR)
                     };

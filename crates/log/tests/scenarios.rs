@@ -768,3 +768,20 @@ fn a_torn_write_of_the_commit_marks_leaves_a_commit_index() {
     }
     assert!(file.len() > 1024);
 }
+
+#[test]
+fn the_cache_shrinks_once_appends_pause_and_keeps_unapplied_entries() {
+    let (log, _) = open(&TestDisk::inline());
+    let entries: Vec<_> = (0..80).map(|index| entry(index, 10_000)).collect();
+    log.append(S, entries.clone(), ok());
+    log.release(S, 40);
+    let after_shrinking = || {
+        log.shrink_idle_cache();
+        log.stats().bytes_cached
+    };
+    assert!(after_shrinking() >= 800_000, "entries were appended since the last call");
+    assert!((400_000..420_000).contains(&after_shrinking()));
+    log.release(S, 80);
+    assert!((240_000..=256 << 10).contains(&after_shrinking()));
+    assert_eq!(log.read(S, 0..80, usize::MAX).unwrap(), entries);
+}

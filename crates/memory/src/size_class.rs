@@ -10,11 +10,16 @@ const LARGE_BYTES: usize = 128 << 10;
 /// The size of the block for `size` bytes: multiples of 16 up to 64, then four size classes per power of two.
 #[inline]
 #[must_use]
-pub fn allocated_bytes(size: usize) -> usize {
+pub const fn allocated_bytes(size: usize) -> usize {
     match size {
         0..=8 => 8,
-        9..=64 => size.next_multiple_of(16),
-        65..=LARGE_BYTES => size.next_multiple_of(1 << ((size - 1).ilog2() - 2)),
-        _ => size.next_multiple_of(PAGE_BYTES),
+        9..=LARGE_BYTES => round_up(size, 1 << (((size - 1) | 64).ilog2() - 2)),
+        _ => round_up(size, PAGE_BYTES),
     }
+}
+
+/// Like `next_multiple_of`, without a division. Every allocation pays for it.
+#[inline]
+const fn round_up(size: usize, power_of_two: usize) -> usize {
+    ((size - 1) | (power_of_two - 1)) + 1
 }

@@ -1,7 +1,5 @@
 //! Latency histograms in nanoseconds, with the views that INFO, LATENCY and the metrics need.
 
-use base2histogram::LogScale;
-
 /// Longer durations count as this long (18 minutes).
 const LONGEST_NS: u64 = (1 << 40) - 1;
 /// The first bucket of LATENCY HISTOGRAM ends here.
@@ -14,26 +12,38 @@ pub struct Histogram {
     sum_ns: u64,
 }
 
-/// 32 buckets for each power of two.
-fn scale() -> &'static LogScale {
-    LogScale::get(6)
+/// Each power of two has 2^5 buckets. Below 2^6 ns, each duration has its own.
+const PRECISION_BITS: u32 = 5;
+
+#[inline]
+fn bucket_of(ns: u64) -> usize {
+    let shift = (ns | 1 << PRECISION_BITS).ilog2() - PRECISION_BITS;
+    (shift << PRECISION_BITS) as usize + (ns >> shift) as usize
+}
+
+/// The longest duration in a bucket.
+fn longest_in(bucket: usize) -> u64 {
+    let shift = (bucket >> PRECISION_BITS).saturating_sub(1);
+    ((bucket - (shift << PRECISION_BITS) + 1) as u64) * (1 << shift) - 1
 }
 
 impl Default for Histogram {
     fn default() -> Self {
-        Self { counts: vec![0; scale().calculate_bucket(LONGEST_NS) + 1].into(), sum_ns: 0 }
+        Self { counts: vec![0; bucket_of(LONGEST_NS) + 1].into(), sum_ns: 0 }
     }
 }
 
 impl Histogram {
     /// Counts one duration.
+    #[inline]
     pub fn record(&mut self, ns: u64) {
         self.record_many(ns, 1);
     }
 
     /// Counts a duration several times.
+    #[inline]
     pub fn record_many(&mut self, ns: u64, times: u64) {
-        self.counts[scale().calculate_bucket(ns.min(LONGEST_NS))] += times;
+        self.counts[bucket_of(ns.min(LONGEST_NS))] += times;
         self.sum_ns = self.sum_ns.saturating_add(ns.saturating_mul(times));
     }
 
@@ -103,7 +113,7 @@ impl Histogram {
     /// The upper bound and the count of each bucket that is not empty.
     fn recorded(&self) -> impl Iterator<Item = (u64, u64)> {
         let used = self.counts.iter().enumerate().filter(|(_, count)| **count > 0);
-        used.map(|(bucket, count)| (scale().bucket_span(bucket).right() - 1, *count))
+        used.map(|(bucket, count)| (longest_in(bucket), *count))
     }
 }
 

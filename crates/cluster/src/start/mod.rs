@@ -396,10 +396,12 @@ async fn readdress(cluster: Cluster, mut member: Member, keep: Keep) {
     }
 }
 
-/// Fsyncs the log once per second under `appendfsync everysec` (R8), and its watermark in every mode (R193).
+/// Fsyncs the log once per second under `appendfsync everysec` (R8), and its watermark in every mode (R193). Also shrinks the cache of
+/// an idle log.
 async fn sync_every_second(log: Log) {
     loop {
         clock::sleep(Duration::from_secs(1)).await;
         log.sync_written();
+        log.shrink_idle_cache();
     }
 }

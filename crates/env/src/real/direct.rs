@@ -26,6 +26,8 @@ pub(super) struct DirectTail {
     memory: Vec<u8>,
     start: u64,
     filled: usize,
+    /// All of its aligned part from here on is zero.
+    zeros_from: usize,
 }
 
 impl DirectTail {
@@ -33,7 +35,7 @@ impl DirectTail {
     pub(super) fn begin(path: Arc<Path>, file: &OwnedFd) -> Result<Self, Errno> {
         let file_bytes = fstat(file)?.st_size.try_into().unwrap_or(0);
         fcntl_setfl(file, OFlags::DIRECT)?;
-        Ok(Self { path, file_bytes, memory: vec![0; 3 * BLOCK_BYTES], start: 0, filled: 0 })
+        Ok(Self { path, file_bytes, memory: vec![0; 3 * BLOCK_BYTES], start: 0, filled: 0, zeros_from: 0 })
     }
 
     pub(super) fn end(&self, file: &OwnedFd) -> Result<(), Errno> {
@@ -52,13 +54,16 @@ impl DirectTail {
         if start >= self.start && offset <= self.start + self.filled as u64 {
             let at = (start - self.start) as usize;
             blocks.copy_within(at..at + head, 0);
-        } else if head > 0 && retry_on_intr(|| pread(file, &mut blocks[..BLOCK_BYTES], start))? < head {
-            return Ok(false);
+        } else if head > 0 {
+            self.zeros_from = self.zeros_from.max(BLOCK_BYTES);
+            if retry_on_intr(|| pread(file, &mut blocks[..BLOCK_BYTES], start))? < head {
+                return Ok(false);
+            }
         }
         if blocks.len() < len {
             let mut memory = vec![0; len.next_power_of_two() + BLOCK_BYTES];
             aligned(&mut memory)[..head].copy_from_slice(&blocks[..head]);
-            self.memory = memory;
+            (self.memory, self.zeros_from) = (memory, head);
         }
         let (blocks, mut at) = (&mut aligned(&mut self.memory)[..len], head);
         if is_injected(Bug::DirectWriteLosesHead) {
@@ -68,7 +73,13 @@ impl DirectTail {
             blocks[at..at + buf.len()].copy_from_slice(buf);
             at += buf.len();
         }
-        blocks[end..].fill(0);
+        blocks[end..self.zeros_from.clamp(end, len)].fill(0);
+        // Earlier appends may have left bytes beyond these blocks.
+        self.zeros_from = if self.zeros_from > len { self.zeros_from } else { end };
+        debug_assert!(
+            blocks[end..].iter().all(|byte| *byte == 0),
+            "recovery takes zeros for the end of the log"
+        );
         (self.start, self.filled) = (start, end);
         Ok(retry_on_intr(|| pwrite(file, blocks, start))? == len)
     }
@@ -77,4 +88,36 @@ impl DirectTail {
 fn aligned(memory: &mut [u8]) -> &mut [u8] {
     let address = memory.as_ptr().addr();
     &mut memory[address.next_multiple_of(BLOCK_BYTES) - address..]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The padding reuses zeros from earlier appends, whatever their sizes were and wherever they went.
+    #[test]
+    fn an_append_keeps_the_bytes_before_it_and_pads_with_zeros() {
+        const FILE_BYTES: usize = 1 << 20;
+        let file = OwnedFd::from(tempfile::tempfile().unwrap());
+        let mut expected = vec![0xee; FILE_BYTES];
+        pwrite(&file, &expected, 0).unwrap();
+        let memory = vec![0; 3 * BLOCK_BYTES];
+        let path = Path::new("log").into();
+        let mut tail =
+            DirectTail { path, file_bytes: FILE_BYTES as u64, memory, start: 0, filled: 0, zeros_from: 0 };
+        let lengths = [100, 3900, 96, 1, 9000, 10, 5000, 40_000, 7, 4096, 8000, 3];
+        let mut offset = 0;
+        for (number, len) in lengths.into_iter().cycle().take(60).enumerate() {
+            // After a gap, the start of the block is read from the file.
+            offset += if number % 7 == 6 { 5000 } else { 0 };
+            let (bytes, end) = (vec![number as u8 + 1; len], offset + len);
+            expected[offset..end].copy_from_slice(&bytes);
+            expected[end..end.next_multiple_of(BLOCK_BYTES)].fill(0);
+            assert_eq!(tail.append(&file, offset as u64, &[bytes.into()]), Ok(true));
+            let mut found = vec![0; FILE_BYTES];
+            assert_eq!(pread(&file, &mut found[..], 0), Ok(FILE_BYTES));
+            assert!(found == expected, "append {number}");
+            offset = end;
+        }
+    }
 }

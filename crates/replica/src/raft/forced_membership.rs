@@ -14,7 +14,7 @@ use super::Raft;
 use super::consensus::Consensus;
 use super::recovering_voter::{LogTrust, log_status};
 use crate::transport::messages::{ForcedVoters, Request, Response};
-use crate::types::{Entry, Member, Membership, NodeId, Vote, log_id, term_of};
+use crate::types::{Entry, Member, Membership, NodeId, Vote, log_id, shared_members, term_of};
 
 const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 const FORCE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -127,7 +127,7 @@ pub(super) async fn force(raft: &Raft, trust: &LogTrust, request: ForcedVoters) 
     let old = raft.metrics().borrow_watched().membership_config.clone();
     let members = old.membership().nodes().filter(|(id, _)| !lost.contains(id));
     let members: BTreeMap<_, _> =
-        members.map(|(id, member)| (*id, member.clone())).chain(voters.clone()).collect();
+        members.map(|(id, member)| (*id, member.clone())).chain(shared_members(voters.clone())).collect();
     let membership =
         Membership::new(vec![voters.into_keys().collect()], members).map_err(|e| e.to_string())?;
     // Blank entries take the place of the lost ones, so that no node sees the log's index decrease.

@@ -16,6 +16,7 @@ use quorate_keyspace::batch;
 use quorate_log::{Log, ShardId};
 use tokio::sync::oneshot;
 
+use super::flush_reports::FlushReports;
 use super::history::History;
 use super::leader_lease::Announced;
 use crate::codec::{EntryKind, decode_entry, decode_vote, encode_entry, v5};
@@ -36,6 +37,7 @@ pub(crate) struct LogStorage {
     pub(super) shard: ShardId,
     pub(super) integrity: Arc<Integrity>,
     pub(super) announced: Arc<Announced>,
+    pub(super) flush_reports: Arc<FlushReports>,
     /// `None` until Raft runs.
     pub(super) history: Option<Arc<History>>,
     /// Whether this node is the only voter.
@@ -49,6 +51,7 @@ impl LogStorage {
             shard,
             integrity: Arc::default(),
             announced: Arc::default(),
+            flush_reports: Arc::default(),
             history: None,
             is_only_voter: Arc::default(),
         }
@@ -212,6 +215,7 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
         self.announced.end_terms_before(vote.leader_id.term);
+        self.flush_reports.on_vote(vote.leader_id.term);
         if is_injected(Bug::ForgetVote) && !vote.committed {
             return Ok(());
         }
@@ -227,7 +231,14 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
             if let EntryPayload::Normal(batch) = &entry.payload { batch.checksum } else { None }
         };
         let records: Vec<_> = entries.into_iter().map(|e| (encode_entry(&e), checksum(&e))).collect();
-        let done = |result| callback.io_completed(result);
+        // The only voter commits alone, even while a request to a former voter has not ended.
+        let first_index = records.first().map(|(record, _)| record.index);
+        let may_wait = first_index.filter(|_| !self.is_only_voter.load(Ordering::Relaxed));
+        let reports = self.flush_reports.clone();
+        let done = move |result| match may_wait {
+            Some(first_index) => reports.report(first_index, callback, result),
+            None => callback.io_completed(result),
+        };
         if records.iter().any(|(record, _)| needs_fsync(record)) {
             self.append_synced(records, done);
         } else {

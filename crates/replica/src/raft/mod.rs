@@ -11,6 +11,7 @@
 //! | `stored_promise` | keeps a voter's lease promise across a restart with other timeouts |
 //! | `heartbeat` | heartbeat coalescing across shards |
 //! | `large_writes` | responses to heartbeats while a follower writes large entries |
+//! | `flush_reports` | merges the report of the leader's log write with a voter's response |
 //! | `learner_sync` | keeps entries from learners until the leader has fsynced them |
 //! | `read_readiness` | the time of the last linearizable read |
 //! | `recovering_voter` | voting after a crash that may have lost log entries |
@@ -33,6 +34,7 @@ pub(crate) mod consensus;
 pub(crate) mod discards;
 pub(crate) mod divergence;
 mod empty_copy;
+mod flush_reports;
 pub(crate) mod forced_membership;
 pub(crate) mod forwarder;
 pub(crate) mod heartbeat;

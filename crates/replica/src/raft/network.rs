@@ -6,11 +6,13 @@ use std::io;
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::task::Poll;
 use std::time::Duration;
 
 use anyerror::AnyError;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt};
+use openraft::async_runtime::MpscSender;
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
@@ -21,10 +23,10 @@ use openraft::raft::{
 use quorate_env::Instant;
 use quorate_inject::{Bug, is_injected};
 use quorate_log::{Log, ShardId};
-use tokio::sync::mpsc;
 
 use quorate_keyspace::level::behaviour;
 
+use super::flush_reports::{FlushReports, SentRequest};
 use super::history::History;
 use super::leader_lease::Announced;
 use super::learner_sync::LearnerSync;
@@ -32,6 +34,8 @@ use super::match_search::{MatchSearch, Step};
 use super::revert_checks::disown_forgotten_vote;
 use crate::codec::{decode, encode, v5};
 use crate::runtime::adaptive_timeouts::{self, RaftClock};
+use crate::runtime::lazy_poll::LazyPoll;
+use crate::runtime::mpsc;
 use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore, Verifier};
 use crate::transport::history::exchanges_reports;
 use crate::transport::messages::{Request, Response, SnapshotHeader};
@@ -65,6 +69,7 @@ pub(crate) struct Network {
     /// Mutes a leader without a quorum; see [`super::leader_lease`].
     pub(crate) is_silent: Arc<AtomicBool>,
     pub(crate) announced: Arc<Announced>,
+    pub(super) flush_reports: Arc<FlushReports>,
     pub(crate) membership: Arc<Mutex<StoredMembership>>,
     pub(crate) history: Arc<History>,
     pub(crate) log: Log,
@@ -84,6 +89,7 @@ impl Network {
             raft_clock: self.raft_clock.clone(),
             is_silent: self.is_silent.clone(),
             announced: self.announced.clone(),
+            flush_reports: self.flush_reports.clone(),
             history: self.history.clone(),
             learner_sync: LearnerSync {
                 log: self.log.clone(),
@@ -104,11 +110,11 @@ impl Network {
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = PeerClient;
 
-    async fn new_client(&mut self, target: NodeId, node: &Member) -> PeerClient {
+    async fn new_client(&mut self, target: NodeId, node: &Arc<Member>) -> PeerClient {
         self.client(target, node, Purpose::Log)
     }
 
-    async fn new_heartbeat_client(&mut self, target: NodeId, node: &Member) -> PeerClient {
+    async fn new_heartbeat_client(&mut self, target: NodeId, node: &Arc<Member>) -> PeerClient {
         self.client(target, node, Purpose::Heartbeat)
     }
 }
@@ -126,6 +132,7 @@ pub(crate) struct PeerClient {
     raft_clock: Arc<RaftClock>,
     is_silent: Arc<AtomicBool>,
     announced: Arc<Announced>,
+    flush_reports: Arc<FlushReports>,
     history: Arc<History>,
     learner_sync: LearnerSync,
     target: NodeId,
@@ -336,13 +343,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let note = move |term, index| {
                 identity.record_acknowledged(term, target, run, index).map_err(io::Error::other)
             };
-            let learner_sync = self.learner_sync.clone();
+            let (learner_sync, reports) = (self.learner_sync.clone(), self.flush_reports.clone());
             // Dropping the stream drops the receiver, which ends this task and closes the connection.
             let pump = async move {
+                let too_far_behind = pin!(ends.changed());
                 let pumped = tokio::select! {
                     biased;
-                    Ok(()) = ends.changed() => Err(io::Error::other("the follower is too far behind")),
-                    pumped = pump(connection, input, &tx, &sent, &announced, &learner_sync, eager, note) => pumped,
+                    Ok(()) = LazyPoll::new(too_far_behind) => Err(io::Error::other("the follower is too far behind")),
+                    pumped = pump(connection, input, &tx, &sent, &announced, (&learner_sync, &reports), eager, note) => pumped,
                 };
                 match (pumped, idle) {
                     (Err(error), _) => drop(tx.send(Err(unreachable(&error))).await),
@@ -433,53 +441,61 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
 }
 
 /// An append message that awaits its response.
-struct InFlight {
+struct InFlight<'a> {
     sent: Instant,
     /// The vote of the leader that sent it.
     vote: Vote,
     /// The timeout of the response.
     timeout: Duration,
+    /// It only repeats the previous message with a new commit index. Its success tells openraft nothing, so openraft does not get it.
+    is_repetition: bool,
+    /// Its end releases the report of the leader's own write.
+    request: Option<SentRequest<'a>>,
 }
 
 /// The response stream for openraft. When openraft polls for the next response, it has processed the previous one.
 fn response_stream(
-    answers: mpsc::Receiver<Appended>,
+    mut answers: mpsc::Receiver<Appended>,
     unprocessed: UnprocessedSends,
 ) -> impl Stream<Item = Appended> + Send {
-    futures_util::stream::unfold(
-        (answers, unprocessed, false),
-        async |(mut answers, unprocessed, has_yielded)| {
-            if has_yielded {
-                unprocessed.mark_processed();
-            }
-            Some((answers.recv().await?, (answers, unprocessed, true)))
-        },
-    )
+    let mut has_yielded = false;
+    futures_util::stream::poll_fn(move |cx| {
+        if std::mem::take(&mut has_yielded) {
+            unprocessed.mark_processed();
+        }
+        let answer = answers.poll_next_unpin(cx);
+        has_yielded = matches!(answer, Poll::Ready(Some(_)));
+        answer
+    })
 }
 
 /// Pipelines requests and yields their responses in order. `note` receives the term and the acknowledged index before openraft does; if it
 /// fails, the stream ends. Returns the connection if the follower has accepted every request.
 async fn pump<S>(
     connection: Connection,
-    mut input: S,
+    input: S,
     answers: &mpsc::Sender<Appended>,
     unprocessed: &UnprocessedSends,
     announced: &Announced,
-    learner_sync: &LearnerSync,
+    (learner_sync, flush_reports): (&LearnerSync, &FlushReports),
     eager: impl Fn() -> bool,
     note: impl Fn(u64, u64) -> io::Result<()>,
 ) -> io::Result<Option<Connection>>
 where
     S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Unpin,
 {
-    let Connection { mut reader, mut writer, run, max_level, last_index } = connection;
+    let Connection { reader, mut writer, run, max_level, last_index } = connection;
+    let mut reader = LazyPoll::new(reader);
     // Commit-only requests are merged into the next message. openraft applies the response to that message to them too.
-    let mut outstanding: VecDeque<InFlight> = VecDeque::new();
+    let mut outstanding: VecDeque<InFlight<'_>> = VecDeque::new();
     let mut held: Option<AppendEntriesRequest<TypeConfig>> = None;
     // The last large entry that was sent, until the follower has been told that it is committed.
     let mut large: Option<LogId> = None;
-    let mut open = true;
-    let (mut wait, mut closed) = (pin!(quorate_env::sleep(STALL_TIMEOUT)), pin!(answers.closed()));
+    let (mut open, mut is_withheld) = (true, false);
+    // The last entry that this stream has sent, or has asked the follower about.
+    let mut sent_up_to: Option<LogId> = None;
+    let (mut wait, mut input) = (pin!(quorate_env::sleep(STALL_TIMEOUT)), LazyPoll::new(input));
+    let mut closed = LazyPoll::new(poll_fn(|cx| answers.poll_closed(cx)));
     while open || held.is_some() || !outstanding.is_empty() {
         if held.is_some() {
             wait.as_mut().reset(Instant::now() + COMMIT_DELAY);
@@ -490,19 +506,23 @@ where
             poll_fn(|cx| adaptive_timeouts::as_of(unprocessed.oldest(), || input.poll_next_unpin(cx)));
         let send = tokio::select! {
             biased;
-            message = reader.next(), if !outstanding.is_empty() => {
+            message = reader.next_message(), if !outstanding.is_empty() => {
                 let mut next = Some(message?.ok_or(io::ErrorKind::UnexpectedEof)?);
                 while let Some(message) = next {
                     let to = outstanding.pop_front().ok_or(io::ErrorKind::InvalidData)?;
                     let result = screen_result(decode_append_reply(&message)?, to.vote);
-                    if let Ok(Some(last)) = &result {
-                        note(to.vote.leader_id.term, last.index)?;
-                    }
+                    drop(to.request);
                     let is_refused = result.is_err();
-                    if answers.send(Ok(result)).await.is_err() || is_refused {
-                        return Ok(None);
+                    is_withheld = !is_refused && to.is_repetition;
+                    if !is_withheld {
+                        if let Ok(Some(last)) = &result {
+                            note(to.vote.leader_id.term, last.index)?;
+                        }
+                        if answers.send(Ok(result)).await.is_err() || is_refused {
+                            return Ok(None);
+                        }
                     }
-                    next = reader.buffered()?;
+                    next = reader.inner().buffered()?;
                 }
                 continue;
             }
@@ -538,15 +558,33 @@ where
         }
         let max_wait = STALL_TIMEOUT + Duration::from_nanos(writer.buffered_bytes() as u64 * NS_PER_BYTE);
         let sent = Instant::now();
-        unprocessed.push(adaptive_timeouts::now());
-        outstanding.push_back(InFlight { sent, vote: send.vote, timeout: max_wait });
-        quorate_env::timeout(max_wait, writer.flush()).await.map_err(|_| io::ErrorKind::TimedOut)??;
+        let last = send.entries.last().map(|e| e.log_id).or(send.prev_log_id);
+        let is_repetition =
+            std::mem::replace(&mut sent_up_to, last) == last && last.is_some() && send.entries.is_empty();
+        if !is_repetition {
+            unprocessed.push(adaptive_timeouts::now());
+        }
+        let request = last.filter(|_| !is_repetition).and_then(|last| {
+            flush_reports.begin_request(send.vote.leader_id.term, last.index, learner_sync.is_voter())
+        });
+        outstanding.push_back(InFlight { sent, vote: send.vote, timeout: max_wait, is_repetition, request });
+        let mut flush = pin!(writer.flush());
+        // The socket nearly always accepts the message at once, which needs no timer.
+        match poll_fn(|cx| Poll::Ready(flush.as_mut().poll(cx))).await {
+            Poll::Ready(flushed) => flushed?,
+            Poll::Pending => {
+                quorate_env::timeout(max_wait, flush).await.map_err(|_| io::ErrorKind::TimedOut)??
+            }
+        }
         if is_injected(Bug::AcknowledgeBeforeMajority) {
-            let last = send.entries.last().map(|e| e.log_id).or(send.prev_log_id);
             let _ = answers.send(Ok(Ok(last))).await;
         }
     }
-    Ok(Some(Connection { reader, writer, run, max_level, last_index }))
+    // openraft backs off after a stream whose last request has no response.
+    if is_withheld {
+        _ = answers.send(Ok(Ok(sent_up_to))).await;
+    }
+    Ok(Some(Connection { reader: reader.into_inner(), writer, run, max_level, last_index }))
 }
 
 /// The contents of a snapshot transfer.

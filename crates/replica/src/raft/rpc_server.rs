@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -10,6 +11,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use openraft::EntryPayload;
 use openraft::ServerState;
+use openraft::async_runtime::MpscSender;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult, VoteRequest, VoteResponse};
 use quorate_env::{Instant, Listener, Stream, timeout, wall_ms};
@@ -36,7 +38,7 @@ use crate::codec::{decode, decode_first, encode, v5};
 use crate::disk_space::LocalDiskSpace;
 use crate::identity::credentials::{Credentials, HelloExtension, Refusal, ShardPrefix};
 use crate::identity::{Identity, RunId, copy_message};
-use crate::runtime::adaptive_timeouts;
+use crate::runtime::{self, adaptive_timeouts, lazy_poll::LazyPoll};
 use crate::snapshot::{Snapshot, SnapshotStore};
 use crate::transport::connection_limit::{ConnectionLimiter, ConnectionSlot};
 use crate::transport::frame::{MESSAGE_BYTES_MAX, MessageReader, MessageWriter, read_small};
@@ -154,9 +156,10 @@ pub(crate) async fn serve(server: Arc<RpcServer>, mut listener: Box<dyn Listener
                 let place = server.limiter.register(from);
                 let open = server.shutdown.guard();
                 tokio::spawn(async move {
+                    let stopped = pin!(open.signalled());
                     tokio::select! {
                         biased;
-                        () = open.signalled() => {}
+                        () = LazyPoll::new(stopped) => {}
                         ended = server.connection(stream, place) => if let Err(error) = ended {
                             tracing::debug!(%from, %error, "bus connection ended");
                         },
@@ -180,9 +183,10 @@ impl RpcServer {
         else {
             return Ok(());
         };
+        let retired = pin!(self.keyring.retired(&secrets[heard.proven]));
         tokio::select! {
             biased;
-            () = self.keyring.retired(&secrets[heard.proven]) => Ok(()),
+            () = LazyPoll::new(retired) => Ok(()),
             ended = self.clone().route(heard, stream) => ended,
         }
     }
@@ -200,9 +204,10 @@ impl RpcServer {
             // If the shard is not open here yet, the caller retries shortly.
             let Some(server) = self.shards.numbered(hello.shard_number()) else { return Ok(()) };
             let open = server.shutdown.guard();
+            let stopped = pin!(open.signalled());
             return tokio::select! {
                 biased;
-                () = open.signalled() => Ok(()),
+                () = LazyPoll::new(stopped) => Ok(()),
                 ended = server.serve_authenticated(&self, heard, stream) => ended,
             };
         }
@@ -373,13 +378,14 @@ impl RpcServer {
                         server.peers.note_waiting(from.id);
                     }
                     let (group, tx, open) = (server.identity.shard_prefix(), tx.clone(), server.shutdown.guard());
-                    tokio::spawn(async move {
+                    // Spawning copies a future several times, and this one is large.
+                    tokio::spawn(Box::pin(async move {
                         tokio::select! {
                             biased;
                             () = open.signalled() => {}
                             response = server.handle_request(request) => drop(tx.send((id, group, response)).await),
                         }
-                    });
+                    }));
                 }
             }
         }
@@ -575,9 +581,9 @@ impl RpcServer {
     {
         let leader = self.read_history(from, &mut reader).await?;
         let (mut sender, mut shared) = (None, None);
-        let (tx, rx) = mpsc::channel(64);
-        let input = futures_util::stream::unfold(rx, |mut rx| async { rx.recv().await.map(|r| (r, rx)) });
-        let mut output = Box::pin(self.raft.stream_append(Box::pin(input.fuse())));
+        let mut reader = LazyPoll::new(reader);
+        let (tx, input) = runtime::mpsc::channel(64);
+        let mut output = LazyPoll::new(Box::pin(self.raft.stream_append(input)));
         loop {
             tokio::select! {
                 biased;
@@ -607,10 +613,9 @@ impl RpcServer {
                 // Stop reading while the replica is behind or the disk is full. TCP carries the back-pressure to the leader.
                 message = async {
                     self.disk_space.wait_for_space().await;
-                    let room = tx.reserve().await;
-                    (room, reader.next().await)
+                    (tx.has_room().await, reader.next_message().await)
                 } => {
-                    let (Ok(room), message) = message else { return Ok(()) };
+                    let (true, message) = message else { return Ok(()) };
                     let Some(m) = message? else { return Ok(()) };
                     let bytes = m.len() as u64;
                     let mut request = decode_append(m)?;
@@ -629,7 +634,8 @@ impl RpcServer {
                     self.check_streamed_truncation(&request).await?;
                     self.check_missing_entries(&request, count as usize, leader.as_ref());
                     shared = self.limit_streamed_commit(&mut request, shared);
-                    room.send(request);
+                    // If Raft has stopped, its responses end too.
+                    _ = tx.send(request).await;
                 }
             }
         }

@@ -52,6 +52,8 @@ pub(crate) struct ReadBatch {
     state: State,
     /// The batch has already yielded to the next entry once.
     has_yielded: bool,
+    /// It has nothing but the empty read of [`ReadQueue::probe_if_idle`].
+    is_probe: bool,
     /// An upper bound on the time used for expiry, taken from an earlier read index response.
     pub(crate) latest_ms: u64,
     /// The ID of its latest request.
@@ -79,6 +81,7 @@ impl ReadBatch {
             asked: None,
             state: State::Open,
             has_yielded: false,
+            is_probe: false,
             latest_ms: u64::MAX,
             request: 0,
         }
@@ -118,6 +121,16 @@ impl ReadQueue {
     pub(crate) fn probe_if_idle(&mut self, every: Duration) {
         if self.batches.is_empty() && self.freshness.age().is_none_or(|age| age >= every) {
             self.local(0, Box::new(|_, _| ()));
+            self.batches[0].is_probe = true;
+        }
+    }
+
+    /// Completes such a read if it is ready. It needs no executor, whose watchdog can therefore sleep.
+    pub(crate) fn finish_probe(&mut self, applied: u64) {
+        if self.batches.front().is_some_and(|chunk| chunk.is_probe)
+            && let Some((chunk, _)) = self.take_ready(applied)
+        {
+            self.done(&chunk);
         }
     }
 
@@ -179,7 +192,9 @@ impl ReadQueue {
         if self.batches.back().is_none_or(|c| c.state != State::Open) {
             self.batches.push_back(ReadBatch::new());
         }
-        self.batches.back_mut().expect("just made")
+        let chunk = self.batches.back_mut().expect("just made");
+        chunk.is_probe = false;
+        chunk
     }
 
     /// Adds a read.
@@ -362,6 +377,22 @@ mod tests {
         let (chunk, now_ms) = reads.take_ready(5).expect("it was put back");
         assert_eq!((chunk.lines.len(), now_ms), (10, 7));
         assert!(!reads.has_ready(5), "the next batch needs entry 6");
+    }
+
+    #[test]
+    fn a_probe_needs_no_execution_unless_a_read_has_joined_it() {
+        for is_joined in [false, true] {
+            let mut reads = ReadQueue::default();
+            reads.probe_if_idle(Duration::ZERO);
+            if is_joined {
+                reads.local(1, Box::new(|_, _| ()));
+            }
+            answered(&mut reads, 5);
+            reads.finish_probe(4);
+            assert!(reads.has_ready(5), "entry 5 was not applied yet");
+            reads.finish_probe(5);
+            assert_eq!(reads.has_ready(5), is_joined);
+        }
     }
 
     #[test]

@@ -43,7 +43,9 @@ use crate::raft::shard_bootstrap::init_log;
 use crate::raft::timelines::logged_level;
 use crate::snapshot::SnapshotStore;
 use crate::transport::messages::LogDoubts;
-use crate::types::{Entry, Member, Membership, NodeId, Role, Vote, log_id, term_of};
+use crate::types::{
+    Entry, Member, Membership, NodeId, Role, Vote, log_id, members_of, shared_members, term_of,
+};
 
 /// The shard that defines the membership.
 pub(crate) const SHARD: ShardId = ShardId(0);
@@ -244,7 +246,7 @@ pub fn inspect(env: &Env, dir: &Path) -> io::Result<Inspection> {
         torn_tail_bytes: recovery.torn_tail_bytes,
         damage,
         voters: data.membership.get_joint_config().clone(),
-        members: data.membership.nodes().map(|(id, member)| (*id, member.clone())).collect(),
+        members: members_of(&data.membership),
     })
 }
 
@@ -409,9 +411,10 @@ pub(crate) async fn close_trusted(log: &Log) -> io::Result<()> {
 
 /// The membership in which `id` is the only voter and the only member.
 pub(crate) fn only_voter(id: NodeId, old: &Membership, incarnation: u64) -> io::Result<Membership> {
-    let known = old.get_node(&id).cloned().unwrap_or_default();
+    let known = old.get_node(&id).map(|known| Member::clone(known)).unwrap_or_default();
     let member = Member { incarnation, role: Role::Data, ..known };
-    Membership::new(vec![BTreeSet::from([id])], BTreeMap::from([(id, member)])).map_err(io::Error::other)
+    Membership::new(vec![BTreeSet::from([id])], shared_members([(id, member)].into()))
+        .map_err(io::Error::other)
 }
 
 /// Reads the identity file, and checks that the directory can be recovered.

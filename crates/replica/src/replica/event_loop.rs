@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use quorate_env::{Instant, LocalBoxFuture, MemoryUse, clock};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::MemoryStamp;
@@ -193,7 +194,9 @@ impl Replica {
             {
                 inner.reads.grant(granted);
             }
-            if work.is_empty() && !inner.reads.has_ready(inner.keyspace.index()) {
+            let applied = inner.keyspace.index();
+            inner.reads.finish_probe(applied);
+            if work.is_empty() && !inner.reads.has_ready(applied) {
                 return Ok(());
             }
         }
@@ -511,7 +514,7 @@ impl Replica {
         let consensus = &self.shared.consensus;
         Stamp {
             time_ms: consensus.clock.now_ms(),
-            seed: consensus.env.random.next_u64(),
+            seed: consensus.env.random.next_seed(),
             memory_short: consensus.proposer.memory_short.load(Ordering::Relaxed),
             few_replicas: consensus.proposer.few_replicas.load(Ordering::Relaxed),
             in_outage: consensus.freshness.is_in_outage(),
@@ -550,7 +553,11 @@ impl Replica {
         if let Some(forwarder) = &inner.forwarder {
             batches.into_iter().for_each(|b| forwarder.send(b));
         } else {
-            tokio::task::spawn_local(self.shared.consensus.propose(batches));
+            // A proposal rarely has to wait, and only then needs a task. This poll must reach the lock that keeps proposals in order.
+            let mut proposal = Box::pin(self.shared.consensus.propose(batches));
+            if tokio::task::unconstrained(proposal.as_mut()).now_or_never().is_none() {
+                tokio::task::spawn_local(proposal);
+            }
         }
     }
 

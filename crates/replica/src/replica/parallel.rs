@@ -1,8 +1,6 @@
 //! Decides when commands execute on several cores. The result never depends on it (R120), so the decision uses measured times.
 
 use std::cell::Cell;
-use std::sync::atomic::AtomicU64;
-use std::sync::atomic::Ordering::Relaxed;
 
 use quorate_env::Instant;
 use quorate_keyspace::Workers;
@@ -15,6 +13,10 @@ const COMMAND_NS_MIN: u64 = 8_000;
 const RUN_NS_MIN: u64 = 150_000;
 /// The most entries or read batches that are executed serially after attempts that gained nothing.
 const BACKOFF_MAX: u32 = 255;
+/// After this many parallel attempts, one serial execution measures the cost again.
+const STREAK_MAX: u32 = 15;
+/// Parallel execution needs more CPU time. It gains only if it takes at most this percentage of the serial time.
+const GAIN_PERCENT: u64 = 85;
 
 /// The threads of a node that can execute commands.
 pub trait Cores {
@@ -28,20 +30,21 @@ pub trait Cores {
 /// The recent cost of one kind of work: the entries of a shard, or its reads.
 #[derive(Default)]
 pub(super) struct CostEstimate {
-    /// Exponentially decaying sums of CPU time and of commands.
+    /// Exponentially decaying sums of the time and of the commands of serial execution.
     ns: u64,
     commands: u64,
     /// How many more times to execute serially, and how often after the next failure.
     pause: u32,
     backoff: u32,
+    /// The attempts that have gained since the last serial execution.
+    streak: u32,
 }
 
 impl CostEstimate {
     /// Starts to measure one entry or one batch of reads.
     pub(super) fn begin<'a>(&mut self, cores: &'a dyn Cores, entry: Option<EntryId>) -> Attempt<'a> {
         let run_min = if cores.is_forced() { Some(2) } else { self.run_min() };
-        let (wall_ns, results, busy_ns) = Default::default();
-        Attempt { cores, entry, run_min, begun: Instant::now(), wall_ns, busy_ns, results }
+        Attempt { cores, entry, run_min, begun: Instant::now(), results: Cell::default() }
     }
 
     /// The length of the shortest run that pays, if any does.
@@ -54,13 +57,16 @@ impl CostEstimate {
 
     /// Ends the measurement of `commands` commands.
     pub(super) fn end(&mut self, attempt: &Attempt<'_>, commands: u64) {
-        let (wall_ns, busy_ns) = (attempt.wall_ns.get(), attempt.busy_ns.load(Relaxed));
         let elapsed_ns = attempt.begun.elapsed().as_nanos() as u64;
-        self.record(elapsed_ns.saturating_sub(wall_ns) + busy_ns, commands);
-        let (used, discarded) = attempt.results.get();
-        if let Some(useful_ns) = (busy_ns * used).checked_div(used + discarded) {
-            self.adapt(useful_ns > wall_ns);
+        match attempt.results.get() {
+            (0, 0) => self.record(elapsed_ns, commands),
+            _ => self.adapt(self.is_gain(elapsed_ns, commands)),
         }
+    }
+
+    /// Whether a parallel attempt was clearly faster than serial execution. Its time includes copying the keys and installing the results.
+    fn is_gain(&self, elapsed_ns: u64, commands: u64) -> bool {
+        elapsed_ns / commands.max(1) * 100 <= self.ns / self.commands.max(1) * GAIN_PERCENT
     }
 
     fn record(&mut self, ns: u64, commands: u64) {
@@ -69,10 +75,11 @@ impl CostEstimate {
         }
     }
 
-    /// Backs off exponentially while the workers take longer than serial execution of the used results would.
+    /// Backs off exponentially while attempts gain nothing.
     fn adapt(&mut self, has_gained: bool) {
+        self.streak = if has_gained { (self.streak + 1) % STREAK_MAX } else { 0 };
         (self.pause, self.backoff) = match has_gained {
-            true => (0, self.backoff / 4),
+            true => (u32::from(self.streak == 0), self.backoff / 4),
             false => (self.backoff, (self.backoff * 2 + 1).min(BACKOFF_MAX)),
         };
     }
@@ -84,9 +91,6 @@ pub(super) struct Attempt<'a> {
     entry: Option<EntryId>,
     run_min: Option<usize>,
     begun: Instant,
-    /// The elapsed time of the parallel phases, and the sum of the times of their tasks.
-    wall_ns: Cell<u64>,
-    busy_ns: AtomicU64,
     /// The numbers of used and discarded results.
     results: Cell<(u64, u64)>,
 }
@@ -105,13 +109,7 @@ impl Attempt<'_> {
 
 impl Workers for Attempt<'_> {
     fn run(&self, tasks: usize, task: &(dyn Fn(usize) + Sync)) {
-        let (begun, busy_ns) = (Instant::now(), &self.busy_ns);
-        self.cores.run(self.entry, tasks, &|number| {
-            let begun = Instant::now();
-            task(number);
-            busy_ns.fetch_add(begun.elapsed().as_nanos() as u64, Relaxed);
-        });
-        self.wall_ns.set(self.wall_ns.get() + begun.elapsed().as_nanos() as u64);
+        self.cores.run(self.entry, tasks, task);
     }
 
     fn run_min(&self) -> usize {
@@ -152,7 +150,14 @@ mod tests {
             (0..1000).filter(|_| estimate.run_min().inspect(|_| estimate.adapt(has_gained)).is_some()).count()
         };
         assert!((8..=12).contains(&attempts(false)));
-        assert!(attempts(true) >= 1000 - BACKOFF_MAX as usize);
-        assert_eq!(attempts(true), 1000);
+        assert!(attempts(true) >= 900 - BACKOFF_MAX as usize);
+        assert!((937..=938).contains(&attempts(true)), "one execution in 16 measures the serial cost");
+    }
+
+    #[test]
+    fn an_attempt_must_be_clearly_faster_than_serial_execution() {
+        let mut estimate = CostEstimate::default();
+        estimate.record(1_000_000, 100);
+        assert_eq!([400_000, 450_000, 900_000].map(|ns| estimate.is_gain(ns, 50)), [true, false, false]);
     }
 }

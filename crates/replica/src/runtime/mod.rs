@@ -1,12 +1,15 @@
-//! The async runtime for openraft: tokio's tasks and channels, with time from `quorate_env`.
+//! The async runtime for openraft: tokio's tasks, with time from `quorate_env`.
 //!
 //! openraft's own tokio runtime reads `std::time::Instant`, which stops while a host is suspended. A leader lease measured with it would
 //! still look valid after a resume (R3).
 //!
 //! - `adaptive_timeouts`: scales openraft's time to the network.
-//! - `watch`: a deterministic watch channel.
+//! - `watch`, `mpsc`: deterministic channels that are cheap on one thread.
+//! - `lazy_poll`: skips the polls of a branch that was not woken.
 
 pub(crate) mod adaptive_timeouts;
+pub(crate) mod lazy_poll;
+pub(crate) mod mpsc;
 pub(crate) mod watch;
 
 use std::future::Future;
@@ -14,7 +17,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use openraft_rt::{AsyncRuntime, OptionalSend};
-use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot};
+use openraft_rt_tokio::{TokioMutex, TokioOneshot};
 use quorate_env::clock;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -80,7 +83,7 @@ impl AsyncRuntime for Runtime {
     type TimeoutError = clock::Elapsed;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = Timeout<T>;
     type ThreadLocalRng = SmallRng;
-    type Mpsc = TokioMpsc;
+    type Mpsc = mpsc::Mpsc;
     type Watch = watch::Watch;
     type Oneshot = TokioOneshot;
     type Mutex<T: OptionalSend + 'static> = TokioMutex<T>;

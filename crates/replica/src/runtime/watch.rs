@@ -2,29 +2,76 @@
 //!
 //! tokio's watch channel wakes its receivers in random order, from a generator that a stable build cannot seed. In the simulator, that
 //! would be the only thing that the seed does not determine (R22). This channel wakes receivers in the order in which they started to wait.
+//!
+//! openraft starts and cancels a wait on four channels for each message that it replicates. A receiver therefore stays registered after
+//! a cancelled wait, and the next wait of its task takes no lock. The price is at most one needless wake-up.
 
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, RwLock, RwLockReadGuard};
+use std::any::type_name;
+use std::future::{Future, poll_fn};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard};
+use std::task::{Context, Poll, Waker};
 
 use openraft_rt::watch::{self, RecvError, SendError};
 use openraft_rt::{OptionalSend, OptionalSync};
-use tokio::sync::Notify;
+use smallvec::SmallVec;
 
 /// Implements openraft's watch channel trait.
 pub(crate) struct Watch;
 
+/// The bit of the version that is set when the last sender is gone, and the step of a change.
+const CLOSED: u64 = 1;
+const CHANGE: u64 = 2;
+
 struct Shared<T> {
     value: RwLock<T>,
-    /// Counts the changes.
+    /// It changes only under the lock of `ends`, and all waiting receivers are then woken.
     version: AtomicU64,
-    senders: AtomicUsize,
-    receivers: AtomicUsize,
-    changed: Notify,
+    ends: Mutex<Ends>,
+    /// Nothing reads this channel, so it keeps its first value.
+    is_unread: bool,
 }
 
+/// The senders and receivers of a channel.
+#[derive(Default)]
+struct Ends {
+    senders: usize,
+    receivers: usize,
+    next_id: u64,
+    /// At most one waker for each receiver ID.
+    waiting: Waiting,
+}
+
+type Waiting = SmallVec<[(u64, Waker); 2]>;
+
 impl<T> Shared<T> {
+    #[inline]
     fn value(&self) -> RwLockReadGuard<'_, T> {
         self.value.read().expect("not poisoned")
+    }
+
+    #[inline]
+    fn ends(&self) -> MutexGuard<'_, Ends> {
+        self.ends.lock().expect("not poisoned")
+    }
+
+    #[inline]
+    fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    /// Adds to the version. Returns the receivers to wake once all locks are released.
+    #[inline]
+    fn advance(&self, ends: &mut Ends, by: u64) -> Option<Waiting> {
+        self.version.store(self.version() + by, Ordering::Release);
+        (!ends.waiting.is_empty()).then(|| std::mem::take(&mut ends.waiting))
+    }
+}
+
+#[inline]
+fn wake(waiting: Option<Waiting>) {
+    if let Some(waiting) = waiting {
+        waiting.into_iter().for_each(|(_, waker)| waker.wake());
     }
 }
 
@@ -34,28 +81,70 @@ pub(crate) struct Sender<T>(Arc<Shared<T>>);
 /// Sees the newest value.
 pub(crate) struct Receiver<T> {
     shared: Arc<Shared<T>>,
+    id: u64,
+    /// A version, without [`CLOSED`].
     seen: u64,
+    /// The waker that it has added to [`Ends::waiting`] last. It is still there while the version is `waits_at`.
+    waker: Option<Waker>,
+    waits_at: u64,
 }
 
 impl<T> Receiver<T> {
     fn new(shared: Arc<Shared<T>>, seen: u64) -> Self {
-        shared.receivers.fetch_add(1, Ordering::AcqRel);
-        Self { shared, seen }
+        let mut ends = shared.ends();
+        ends.receivers += 1;
+        ends.next_id += 1;
+        let id = ends.next_id;
+        drop(ends);
+        Self { shared, id, seen: seen & !CLOSED, waker: None, waits_at: 0 }
+    }
+
+    #[inline]
+    fn poll_changed(&mut self, cx: &Context<'_>) -> Poll<Result<(), RecvError>> {
+        let mut version = self.shared.version();
+        if version == self.seen {
+            let is_same_task = self.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker()));
+            if is_same_task && self.waits_at == version {
+                return Poll::Pending;
+            }
+            version = self.register(cx, is_same_task);
+        }
+        match std::mem::replace(&mut self.seen, version & !CLOSED) {
+            seen if seen == version => Poll::Pending,
+            seen if seen | CLOSED == version => Poll::Ready(Err(RecvError(()))),
+            _ => Poll::Ready(Ok(())),
+        }
+    }
+
+    /// Adds the task to the waiting ones. Returns the version at that moment.
+    fn register(&mut self, cx: &Context<'_>, is_same_task: bool) -> u64 {
+        let mut ends = self.shared.ends();
+        let old = ends.waiting.iter().position(|(id, _)| *id == self.id).map(|at| ends.waiting.remove(at));
+        ends.waiting.push((self.id, cx.waker().clone()));
+        self.waits_at = self.shared.version();
+        drop(ends);
+        drop(old);
+        if !is_same_task {
+            self.waker = Some(cx.waker().clone());
+        }
+        self.waits_at
     }
 }
 
 impl<T> Clone for Sender<T> {
     fn clone(&self) -> Self {
-        self.0.senders.fetch_add(1, Ordering::AcqRel);
+        self.0.ends().senders += 1;
         Self(self.0.clone())
     }
 }
 
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
-        if self.0.senders.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.0.changed.notify_waiters();
-        }
+        let mut ends = self.0.ends();
+        ends.senders -= 1;
+        let waiting = if ends.senders == 0 { self.0.advance(&mut ends, CLOSED) } else { None };
+        drop(ends);
+        wake(waiting);
     }
 }
 
@@ -67,7 +156,11 @@ impl<T> Clone for Receiver<T> {
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        self.shared.receivers.fetch_sub(1, Ordering::AcqRel);
+        let mut ends = self.shared.ends();
+        ends.receivers -= 1;
+        let own = ends.waiting.iter().position(|(id, _)| *id == self.id).map(|at| ends.waiting.remove(at));
+        drop(ends);
+        drop(own);
     }
 }
 
@@ -80,9 +173,12 @@ impl watch::Watch for Watch {
         let shared = Arc::new(Shared {
             value: RwLock::new(init),
             version: AtomicU64::new(0),
-            senders: AtomicUsize::new(1),
-            receivers: AtomicUsize::new(0),
-            changed: Notify::new(),
+            ends: Mutex::new(Ends { senders: 1, ..Ends::default() }),
+            // openraft would copy its data metrics after each event. clippy.toml forbids reading them.
+            is_unread: type_name::<T>()
+                .split('<')
+                .next()
+                .is_some_and(|path| path.ends_with("::RaftDataMetrics")),
         });
         (Sender(shared.clone()), Receiver::new(shared, 0))
     }
@@ -91,7 +187,7 @@ impl watch::Watch for Watch {
 impl<T: OptionalSend + OptionalSync> watch::WatchSender<Watch, T> for Sender<T> {
     /// Fails if there is no receiver.
     fn send(&self, value: T) -> Result<(), SendError<T>> {
-        if self.0.receivers.load(Ordering::Acquire) == 0 {
+        if self.0.ends().receivers == 0 {
             return Err(SendError(value));
         }
         self.send_if_modified(|present| {
@@ -101,16 +197,19 @@ impl<T: OptionalSend + OptionalSync> watch::WatchSender<Watch, T> for Sender<T> 
         Ok(())
     }
 
+    #[inline]
     fn send_if_modified<F: FnOnce(&mut T) -> bool>(&self, modify: F) -> bool {
-        {
-            let mut value = self.0.value.write().expect("not poisoned");
-            if !modify(&mut value) {
-                return false;
-            }
-            // Increment under the lock, so that a receiver that sees the version also sees the value.
-            self.0.version.fetch_add(1, Ordering::AcqRel);
+        if self.0.is_unread {
+            return false;
         }
-        self.0.changed.notify_waiters();
+        let mut value = self.0.value.write().expect("not poisoned");
+        if !modify(&mut value) {
+            return false;
+        }
+        // Under the lock of the value, so that a receiver that sees the version also sees the value.
+        let waiting = self.0.advance(&mut self.0.ends(), CHANGE);
+        drop(value);
+        wake(waiting);
         true
     }
 
@@ -119,43 +218,31 @@ impl<T: OptionalSend + OptionalSync> watch::WatchSender<Watch, T> for Sender<T> 
     }
 
     fn subscribe(&self) -> Receiver<T> {
-        let _unchanged = self.0.value();
-        Receiver::new(self.0.clone(), self.0.version.load(Ordering::Acquire))
+        Receiver::new(self.0.clone(), self.0.version())
     }
 }
 
 impl<T: OptionalSend + OptionalSync> watch::WatchReceiver<Watch, T> for Receiver<T> {
-    async fn changed(&mut self) -> Result<(), RecvError> {
-        let mut notified = std::pin::pin!(self.shared.changed.notified());
-        loop {
-            // No notification is missed from here on.
-            notified.as_mut().enable();
-            let version = self.shared.version.load(Ordering::Acquire);
-            if version != self.seen {
-                self.seen = version;
-                return Ok(());
-            }
-            if self.shared.senders.load(Ordering::Acquire) == 0 {
-                return Err(RecvError(()));
-            }
-            notified.as_mut().await;
-            notified.set(self.shared.changed.notified());
-        }
+    #[inline]
+    fn changed(&mut self) -> impl Future<Output = Result<(), RecvError>> + Send {
+        poll_fn(|cx| self.poll_changed(cx))
     }
 
+    #[inline]
     fn borrow_watched(&self) -> RwLockReadGuard<'_, T> {
         self.shared.value()
     }
 
     fn borrow_and_update(&mut self) -> RwLockReadGuard<'_, T> {
         let value = self.shared.value();
-        self.seen = self.shared.version.load(Ordering::Acquire);
+        self.seen = self.shared.version() & !CLOSED;
         value
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt;
     use openraft_rt::watch::{Watch as _, WatchReceiver as _, WatchSender as _};
 
     use super::*;
@@ -177,6 +264,38 @@ mod tests {
         tokio::task::yield_now().await;
         drop(tx);
         assert_eq!(waits.await.expect("no panic"), (3, true));
+    }
+
+    #[tokio::test(flavor = "current_thread")]
+    async fn a_cancelled_wait_leaves_one_waker_and_another_task_replaces_it() {
+        let (tx, mut rx) = Watch::channel(0);
+        for _ in 0..3 {
+            assert!(rx.changed().now_or_never().is_none() && rx.clone().changed().now_or_never().is_none());
+        }
+        assert_eq!(tx.0.ends().waiting.len(), 1);
+        let waits = tokio::spawn(async move { [rx.changed().await.is_ok(), rx.changed().await.is_ok()] });
+        tokio::task::yield_now().await;
+        assert_eq!(tx.0.ends().waiting.len(), 1);
+        tx.send(1).expect("there is a receiver");
+        drop(tx);
+        assert_eq!(waits.await.expect("no panic"), [true, false], "the last change comes before the end");
+    }
+
+    #[test]
+    fn no_wake_up_is_lost_between_threads() {
+        let ((ping, pinged), (pong, ponged)) = (Watch::channel(0), Watch::channel(0));
+        let player = |tx: Sender<u32>, mut rx: Receiver<u32>, first: u32| {
+            let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
+            runtime.block_on(async {
+                for number in (first..4000).step_by(2) {
+                    assert_eq!(rx.wait_until_ge(&number).await.ok(), Some(number));
+                    _ = tx.send(number + 1);
+                }
+            });
+        };
+        let other = std::thread::Builder::new().spawn(move || player(pong, pinged, 1)).expect("a thread");
+        player(ping, ponged, 0);
+        other.join().expect("no panic");
     }
 
     #[tokio::test(flavor = "current_thread")]

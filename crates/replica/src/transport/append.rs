@@ -4,12 +4,16 @@ use std::io;
 
 use bytes::{Buf, Bytes};
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use smallvec::SmallVec;
 
 use super::frame::{LARGE_BYTES, MessageWriter};
 use crate::codec::{decode_entry, encode_entry, v5};
 use crate::types::{LeaderId, LogId, TypeConfig, Vote, log_id, term_of};
 
 type Append = AppendEntriesRequest<TypeConfig>;
+
+/// Most requests have at most this many entries.
+const FEW: usize = 2;
 
 /// Encodes a request into the writer's buffer.
 pub(crate) fn encode_append<W: tokio::io::AsyncWrite + Unpin>(out: &mut MessageWriter<W>, request: &Append) {
@@ -20,7 +24,7 @@ pub(crate) fn encode_append<W: tokio::io::AsyncWrite + Unpin>(out: &mut MessageW
     put_log_id(&mut head, request.prev_log_id.as_ref());
     put_log_id(&mut head, request.leader_commit.as_ref());
     head.extend_from_slice(&(request.entries.len() as u32).to_le_bytes());
-    let records: Vec<_> = request.entries.iter().map(encode_entry).collect();
+    let records: SmallVec<[_; FEW]> = request.entries.iter().map(encode_entry).collect();
     for r in &records {
         put_u64(&mut head, r.index);
         put_u64(&mut head, r.term);
@@ -31,7 +35,7 @@ pub(crate) fn encode_append<W: tokio::io::AsyncWrite + Unpin>(out: &mut MessageW
         let payloads = records.into_iter().map(|r| r.payload);
         return out.push_shared(std::iter::once(head.into()).chain(payloads).collect());
     }
-    let mut parts: Vec<&[u8]> = Vec::with_capacity(1 + records.len());
+    let mut parts = SmallVec::<[&[u8]; 1 + FEW]>::with_capacity(1 + records.len());
     parts.push(&head);
     parts.extend(records.iter().map(|r| r.payload.as_ref()));
     out.push(&parts);
@@ -45,7 +49,7 @@ pub(crate) fn decode_append(mut message: Bytes) -> io::Result<Append> {
     let prev_log_id = get_log_id(m)?;
     let leader_commit = get_log_id(m)?;
     let count = get_u32(m)? as usize;
-    let mut heads = Vec::new();
+    let mut heads = SmallVec::<[_; FEW]>::new();
     for _ in 0..count {
         heads.push((get_u64(m)?, get_u64(m)?, get_u8(m)?, get_u32(m)? as usize));
     }

@@ -4,7 +4,9 @@
 //! large message: the sender splits it while writing, and the receiver reassembles it in place.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
@@ -14,6 +16,7 @@ use quorate_env::{Budget, Charge, MemoryUse};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::identity::timeline::TimelineGuard;
+use crate::runtime::lazy_poll::LazyPoll;
 
 /// The largest payload of one frame.
 pub(crate) const FRAME_BYTES_MAX: usize = 256 << 10;
@@ -201,6 +204,14 @@ struct Incoming {
     admitted: bool,
 }
 
+impl<R: AsyncRead + Unpin> LazyPoll<MessageReader<R>> {
+    /// As [`MessageReader::next`], for a reader that never waits for memory.
+    pub(crate) fn next_message(&mut self) -> impl Future<Output = io::Result<Option<Bytes>>> {
+        debug_assert!(!self.inner().waits, "the timer of that wait would be dropped");
+        poll_fn(|cx| self.poll_with(cx, |reader, cx| pin!(reader.get_mut().next()).poll(cx)))
+    }
+}
+
 /// Reads frames and reassembles messages.
 pub(crate) struct MessageReader<R> {
     io: R,
@@ -238,7 +249,9 @@ impl<R: AsyncRead + Unpin> MessageReader<R> {
     pub(crate) async fn next_message(&mut self) -> io::Result<Option<Message>> {
         loop {
             let steps = self.received_steps();
-            if let Some(message) = self.take_buffered()? {
+            if !self.buf.is_empty()
+                && let Some(message) = self.take_buffered()?
+            {
                 return Ok(Some(message));
             }
             // The socket of a fast sender is always ready, and heartbeats must not wait (R20).

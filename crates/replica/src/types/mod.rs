@@ -4,7 +4,9 @@
 
 pub(crate) mod responder;
 
+use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use openraft::EntryPayload;
@@ -26,13 +28,13 @@ pub(crate) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 /// An entry as openraft sees it.
 pub(crate) type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
 /// The voters and all members.
-pub(crate) type Membership = openraft::Membership<NodeId, Member>;
+pub(crate) type Membership = openraft::Membership<NodeId, Arc<Member>>;
 /// A membership and the entry that set it.
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 /// A snapshot's last entry and membership.
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 /// The payload of a log entry.
-pub(crate) type Payload = EntryPayload<Batch, NodeId, Member>;
+pub(crate) type Payload = EntryPayload<Batch, NodeId, Arc<Member>>;
 
 /// The cluster version that added witnesses.
 pub const WITNESS_LEVEL: u16 = 6;
@@ -142,7 +144,8 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type D = Batch;
     type R = ();
     type NodeId = NodeId;
-    type Node = Member;
+    // On a follower, openraft clones the leader several times for each message.
+    type Node = Arc<Member>;
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
@@ -158,6 +161,16 @@ impl openraft::RaftTypeConfig for TypeConfig {
     where
         T: Send + 'static;
     type ErrorSource = openraft::impls::BoxedErrorSource;
+}
+
+/// Members in the form that a [`Membership`] has.
+pub(crate) fn shared_members(members: BTreeMap<NodeId, Member>) -> BTreeMap<NodeId, Arc<Member>> {
+    members.into_iter().map(|(id, member)| (id, Arc::new(member))).collect()
+}
+
+/// Copies of all members.
+pub(crate) fn members_of(membership: &Membership) -> BTreeMap<NodeId, Member> {
+    membership.nodes().map(|(id, member)| (*id, Member::clone(member))).collect()
 }
 
 /// The log id of an index in a term.

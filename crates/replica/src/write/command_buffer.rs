@@ -61,6 +61,8 @@ pub struct CommandBuffer {
 
 /// The size limit of a buffer with more than one command.
 const BUFFER_BYTES: usize = 256 << 10;
+/// The first buffer starts with room for a small transaction.
+const FIRST_BUFFER_BYTES: usize = 256;
 
 impl CommandBuffer {
     /// Appends a command.
@@ -87,8 +89,7 @@ impl CommandBuffer {
     fn buffer(&mut self, bytes: usize) -> &mut Vec<u8> {
         self.bytes += bytes;
         if self.buffers.back().is_none_or(|last| last.len() + bytes > BUFFER_BYTES) {
-            // A small transaction allocates only what it needs.
-            let capacity = if self.buffers.is_empty() { bytes } else { bytes.max(BUFFER_BYTES) };
+            let capacity = bytes.max(if self.buffers.is_empty() { FIRST_BUFFER_BYTES } else { BUFFER_BYTES });
             self.buffers.push_back(Vec::with_capacity(capacity));
         }
         self.buffers.back_mut().expect("one was just added")
@@ -122,7 +123,7 @@ impl CommandBuffer {
 }
 
 /// The bytes copied between two yields.
-const COPY_STEP_BYTES: usize = 1 << 20;
+pub(super) const COPY_STEP_BYTES: usize = 1 << 20;
 
 /// Yields to other tasks periodically during a large copy (R20).
 pub(crate) struct CopyPacer {

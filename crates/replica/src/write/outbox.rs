@@ -19,7 +19,7 @@ use quorate_keyspace::batch::{self, BatchBuilder, Header, Watch};
 use quorate_keyspace::{BlockedId, CommandError, GatewayCursor, Reply};
 
 use super::blocked_clients::DiscardingClient;
-use super::command_buffer::{self, CommandBuffer, CopyPacer};
+use super::command_buffer::{self, COPY_STEP_BYTES, CommandBuffer, CopyPacer};
 use super::encoded_commands::EncodedCommands;
 use super::parked::{ParkedItem, ParkedPipeline, PipelinesByClient, put_again};
 use super::prepared::PreparedClients;
@@ -138,7 +138,7 @@ impl Transaction {
     /// The same for a small transaction that has only replicated commands.
     #[must_use]
     pub fn into_small_payload(self, user: u64) -> Vec<u8> {
-        let mut entry = BatchBuilder::new();
+        let mut entry = BatchBuilder::with_room(self.bytes());
         self.put(&mut entry, user, CopyPacer::at_once()).now_or_never().expect("nothing waits");
         entry.finish_alone()
     }
@@ -161,8 +161,14 @@ impl Transaction {
             match step {
                 None => {
                     let (db, args) = self.commands.take();
-                    entry.open_step(db, args.len());
-                    pace.put_args(entry, &args).await;
+                    let bytes = args.iter().map(|arg| arg.len()).sum();
+                    if bytes <= COPY_STEP_BYTES {
+                        entry.step_command(db, &args);
+                        pace.copied(bytes).await;
+                    } else {
+                        entry.open_step(db, args.len());
+                        pace.put_args(entry, &args).await;
+                    }
                 }
                 Some(local) => {
                     entry.step_local(locals.len() as u64);

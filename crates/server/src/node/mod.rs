@@ -114,6 +114,8 @@ async fn serve_node(
     let mut signals = Signals::listen()?;
     let start = args.lifecycle.prepare(start_args(&args)?)?;
     let keep = start.keep;
+    let is_restless = std::env::var_os(real::RESTLESS).is_some();
+    let io_threads = resources::io_threads(cores, args.config.cores() != 0 || is_restless);
     let origins = match &*args.config.origins() {
         [] => None,
         origins => Some(Rc::new(HttpOriginClient::start(origins, env.memory.clone())?)),
@@ -123,8 +125,6 @@ async fn serve_node(
         true => vec![http::bind(args.http).await?],
         false => args.bind.listen_http(args.http.port())?,
     };
-    // openraft allocates these 25 MB of tables with its first node. Allocating them now counts them as startup memory, not as data.
-    let _tables = base2histogram::LogScale::get(1);
     allocator::record_startup(Resident::read().anonymous);
     let (cluster_cell, since, addr) =
         (Arc::<OnceLock<Cluster>>::default(), Instant::now(), start.member.addr.clone());
@@ -202,7 +202,8 @@ async fn serve_node(
             allocator: ALLOCATOR,
             on_entry: crash_marker::record,
             clients_max: limits::clients_max(),
-            io_threads: (cores > 1).then(|| Rc::new(real::RealIoThreads::new(cores - 1, STACK_BYTES)) as _),
+            io_threads: (io_threads > 0)
+                .then(|| Rc::new(real::RealIoThreads::new(io_threads, STACK_BYTES)) as _),
             tracer,
             graphs: graph_thread.graphs.clone(),
             origin_transport: origins.clone().map(|http| http as Rc<dyn OriginTransport>),

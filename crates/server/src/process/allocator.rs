@@ -16,6 +16,7 @@ use std::ffi::c_void;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
+use libmimalloc_sys::{mi_malloc, mi_realloc};
 use mimalloc::MiMalloc;
 use quorate_memory::allocated_bytes;
 use quorate_search::Graphs;
@@ -124,6 +125,7 @@ pub(crate) fn set_binary_bytes(bytes: u64) {
 pub(crate) struct CountingAllocator;
 
 /// Returns whether it has flushed the counter, as it does for every large block.
+#[inline]
 fn count(bytes: i64) -> bool {
     let own = UNFLUSHED.get() + bytes;
     if own.abs() < FLUSH_BYTES {
@@ -161,14 +163,45 @@ impl Drop for FlushOnExit {
     }
 }
 
+/// Whether any block of `size` bytes has the alignment of `layout`. Asking mimalloc for an alignment doubles the cost of an allocation.
+#[inline]
+fn is_aligned_anyway(size: usize, layout: Layout) -> bool {
+    /// What `malloc` guarantees for a block of at least this size.
+    const ALIGN_MAX: usize = 16;
+    layout.align() <= ALIGN_MAX && layout.align() <= size
+}
+
+#[inline]
 fn block_bytes(size: usize) -> i64 {
     allocated_bytes(size) as i64
 }
 
-// SAFETY: every call is forwarded to mimalloc, for a large block possibly on another thread. Counting touches neither the layout nor the memory, does not allocate and does not
-// panic.
-unsafe impl GlobalAlloc for CountingAllocator {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+/// Counts the allocation (1) or release (-1) of a small block, unless the counter must be flushed. Returns whether it has. This makes no call,
+/// so the functions of the allocator save no registers.
+#[inline(always)]
+fn count_small(size: usize, sign: i64) -> bool {
+    /// The block size for each number of words.
+    static BLOCK_BYTES: [u16; 129] = {
+        let (mut table, mut words) = ([0; _], 0);
+        while words < table.len() {
+            table[words] = allocated_bytes(8 * words) as u16;
+            words += 1;
+        }
+        table
+    };
+    let Some(bytes) = BLOCK_BYTES.get((size + 7) >> 3) else { return false };
+    let own = UNFLUSHED.get() + sign * i64::from(*bytes);
+    let fits = (-FLUSH_BYTES..FLUSH_BYTES).contains(&own);
+    if fits {
+        UNFLUSHED.set(own);
+    }
+    fits
+}
+
+impl CountingAllocator {
+    /// The contract is that of [`GlobalAlloc::alloc`].
+    #[inline(never)]
+    unsafe fn alloc_any(&self, layout: Layout) -> *mut u8 {
         // SAFETY: the caller upholds the same contract.
         let memory = unsafe { MiMalloc.alloc(layout) };
         if !memory.is_null() {
@@ -177,11 +210,37 @@ unsafe impl GlobalAlloc for CountingAllocator {
         memory
     }
 
-    unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
+    /// The contract is that of [`GlobalAlloc::dealloc`].
+    #[inline(never)]
+    unsafe fn dealloc_any(&self, memory: *mut u8, layout: Layout) {
         let may_be_large = count(-block_bytes(layout.size()));
         // SAFETY: the caller upholds the same contract.
         unsafe {
             if may_be_large { large_blocks::free(memory, layout) } else { MiMalloc.dealloc(memory, layout) }
+        }
+    }
+}
+
+// SAFETY: every call is forwarded to mimalloc, for a large block possibly on another thread. Counting touches neither the layout nor the memory, does not allocate and does not
+// panic.
+unsafe impl GlobalAlloc for CountingAllocator {
+    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
+        if is_aligned_anyway(layout.size(), layout) && count_small(layout.size(), 1) {
+            // SAFETY: any size is allowed.
+            return unsafe { mi_malloc(layout.size()).cast() };
+        }
+        // SAFETY: the caller upholds the same contract.
+        unsafe { self.alloc_any(layout) }
+    }
+
+    unsafe fn dealloc(&self, memory: *mut u8, layout: Layout) {
+        // SAFETY: the caller upholds the same contract.
+        unsafe {
+            if count_small(layout.size(), -1) {
+                MiMalloc.dealloc(memory, layout)
+            } else {
+                self.dealloc_any(memory, layout)
+            }
         }
     }
 
@@ -199,6 +258,7 @@ unsafe impl GlobalAlloc for CountingAllocator {
         let moved = unsafe {
             match layout.size() >= large_blocks::LARGE_BYTES {
                 true => large_blocks::resize(memory, layout, new_size),
+                false if is_aligned_anyway(new_size, layout) => mi_realloc(memory.cast(), new_size).cast(),
                 false => MiMalloc.realloc(memory, layout, new_size),
             }
         };
@@ -223,6 +283,22 @@ mod tests {
         assert_eq!(block_bytes(1025), 1280);
         assert_eq!(block_bytes(100_000), 112 << 10);
         assert_eq!(block_bytes((3 << 20) + 1), (3 << 20) + 4096);
+    }
+
+    #[test]
+    fn blocks_are_aligned_also_after_resizing() {
+        for (size, align) in (1..600).flat_map(|size| [1, 8, 16, 32, 64].map(|align| (size, align))) {
+            let (layout, new_size) = (Layout::from_size_align(size, align).unwrap(), 601 - size);
+            // SAFETY: the sizes are not 0, and each block is freed once, with its layout.
+            unsafe {
+                for block in [(); 3].map(|()| CountingAllocator.alloc(layout)) {
+                    assert!(block.addr().is_multiple_of(align), "{layout:?}");
+                    let moved = CountingAllocator.realloc(block, layout, new_size);
+                    assert!(moved.addr().is_multiple_of(align), "{layout:?} to {new_size}");
+                    CountingAllocator.dealloc(moved, Layout::from_size_align(new_size, align).unwrap());
+                }
+            }
+        }
     }
 
     #[test]

@@ -42,6 +42,12 @@ pub(crate) fn default_cores() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| cores.get().min(8))
 }
 
+/// The most I/O threads of a node with `cores`. On two cores, the second one is needed by the disk threads and the kernel's network
+/// code, and an I/O thread slows most commands. There it must be asked for.
+pub(crate) fn io_threads(cores: usize, is_requested: bool) -> usize {
+    if cores > 2 || is_requested { cores - 1 } else { 0 }
+}
+
 /// 25 % of the memory, because it comes on top of the data, whose size may be unlimited. But at least 1 GB, so that values of the maximum
 /// size (512 MB) can be in flight, as far as half of the memory allows.
 fn share_for_queues(machine: u64) -> usize {
@@ -103,6 +109,12 @@ mod tests {
         // A container sees its own cgroup as the root.
         write("sys/fs/cgroup/memory/memory.limit_in_bytes", "1073741824\n");
         assert_eq!(memory_bytes(root.path()), GB);
+    }
+
+    #[test]
+    fn two_cores_have_an_io_thread_only_on_request() {
+        assert_eq!([1, 2, 3, 8].map(|cores| io_threads(cores, false)), [0, 0, 2, 7]);
+        assert_eq!([1, 2, 3, 8].map(|cores| io_threads(cores, true)), [0, 1, 2, 7]);
     }
 
     #[test]

@@ -37,7 +37,8 @@ pub(super) const NETWORK: &[Parameter] = &[
     ),
     node("cores", count(0, 64), "0").at_start().doc(
         "Sets the number of CPU cores that serve clients; `--cores` also sets it. While the first core is busy, the others take \
-         over connections and execute their reads. Expensive writes are executed in parallel. 0 uses all cores of the host, up to 8.",
+         over connections and execute their reads. Expensive writes are executed in parallel. 0 uses all cores of the host, up to 8. \
+         With 0 on a host with two cores, the first core serves all connections.",
     ),
     node("cluster-announce-ip", Kind::Text, "").at_start().doc(
         "Specifies the address or host name at which clients and other nodes reach this node, if it differs from the listen \

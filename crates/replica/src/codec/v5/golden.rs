@@ -85,7 +85,7 @@ fn member(id: u64) -> Member {
 
 /// A joint configuration and a learner.
 fn membership() -> Membership {
-    let nodes: BTreeMap<u64, Member> = [1, 2, 3, 200].map(|id| (id, member(id))).into();
+    let nodes: BTreeMap<u64, _> = [1, 2, 3, 200].map(|id| (id, member(id).into())).into();
     Membership::new(vec![[1, 2].into(), [1, 2, 200].into()], nodes).expect("all voters are members")
 }
 

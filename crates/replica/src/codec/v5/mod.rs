@@ -152,12 +152,12 @@ impl StableEncoding for types::Membership {
     type Form = Membership;
 
     fn to_form(&self) -> Membership {
-        let members = self.nodes().map(|(id, member)| (*id, member.clone())).collect();
-        Membership { voters: self.get_joint_config().clone(), members }
+        Membership { voters: self.get_joint_config().clone(), members: types::members_of(self) }
     }
 
     fn from_form(form: Membership) -> Result<Self, &'static str> {
-        Self::new(form.voters, form.members).map_err(|_| "a membership with voters that are not members")
+        Self::new(form.voters, types::shared_members(form.members))
+            .map_err(|_| "a membership with voters that are not members")
     }
 }
 

@@ -10,7 +10,7 @@ use quorate_env::Instant;
 use quorate_env::net::BoxFuture;
 
 use super::{Consensus, RaftView};
-use crate::types::{Member, NodeId, TypeConfig};
+use crate::types::{Member, NodeId, TypeConfig, shared_members};
 
 /// The error of a membership change that was not started. Retry on the new leader, or on this node a moment later.
 pub const NOT_LEADING: &str = "this node does not lead, or has not heard from a majority for a moment";
@@ -27,7 +27,7 @@ impl Consensus {
     pub fn bootstrap(&self, member: Member) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
             let members = BTreeMap::from([(self.identity.node_id(), member)]);
-            match self.raft.initialize(members).await {
+            match self.raft.initialize(shared_members(members)).await {
                 Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
                 Err(e) => Err(io::Error::other(e.to_string())),
             }
@@ -36,13 +36,15 @@ impl Consensus {
 
     /// Adds a learner.
     pub fn add_learner(&self, id: NodeId, member: Member) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move { self.raft.add_learner(id, member, false).await.map(drop).map_err(refusal) })
+        Box::pin(
+            async move { self.raft.add_learner(id, member.into(), false).await.map(drop).map_err(refusal) },
+        )
     }
 
     /// Changes a member's addresses.
     pub fn set_member(&self, id: NodeId, member: Member) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async move {
-            let change = openraft::ChangeMembers::SetNodes(BTreeMap::from([(id, member)]));
+            let change = openraft::ChangeMembers::SetNodes(BTreeMap::from([(id, member.into())]));
             self.raft.change_membership(change, true).await.map(drop).map_err(refusal)
         })
     }

@@ -107,7 +107,7 @@ impl Proposer {
         };
         header.semantics = self.level.load(Ordering::Relaxed);
         header.time_ms = self.clock.now_ms();
-        header.seed = self.env.random.next_u64();
+        header.seed = self.env.random.next_seed();
         header.memory_short = self.memory_short.load(Ordering::Relaxed);
         header.memory = MemoryStamp(self.memory.load(Ordering::Relaxed));
         header.few_replicas = self.few_replicas.load(Ordering::Relaxed);

@@ -226,6 +226,7 @@ impl Consensus {
         let announced = storage.announced.clone();
         let network = Network {
             announced: announced.clone(),
+            flush_reports: storage.flush_reports.clone(),
             history: history.clone(),
             peers: peers.clone(),
             snapshots: snapshots.clone(),

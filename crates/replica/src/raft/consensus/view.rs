@@ -8,7 +8,7 @@ use openraft::{RaftMetrics, ServerState};
 use quorate_env::Instant;
 
 use super::Consensus;
-use crate::types::{Member, NodeId, Role, TypeConfig};
+use crate::types::{Member, NodeId, Role, TypeConfig, members_of};
 
 /// The Raft state of a shard, as this node sees it.
 #[derive(Debug, Clone, Default, serde::Serialize, serde::Deserialize)]
@@ -70,7 +70,7 @@ impl Consensus {
             leader: m.current_leader,
             is_leader,
             voters: membership.voter_ids().collect(),
-            members: membership.nodes().map(|(id, n)| (*id, n.clone())).collect(),
+            members: members_of(membership),
             matched: matched(&m),
             last: m.last_log_index.unwrap_or(0),
             committed: m.local_committed.as_ref().map_or(0, |l| l.index),

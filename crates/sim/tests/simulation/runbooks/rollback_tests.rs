@@ -112,6 +112,12 @@ impl Operator {
         let has_stopped =
             |it: &Self| it.hosts[n].is_superseded && it.hosts[n].restart_at.is_none() && !it.is_running(n);
         assert!(self.run_until(10 * SECOND, has_stopped), "{}", self.describe());
+        // The stopped node may have told the others that they are older copies. They elect no leader until they have caught up.
+        let is_distrusted = |it: &Self, n: usize| {
+            it.hosts[n].sim.with_cluster(&it.world, |cluster| cluster.consensus().identity().is_distrusted())
+        };
+        let are_trusted = |it: &Self| (0..it.hosts.len()).all(|n| is_distrusted(it, n) != Some(true));
+        assert!(self.run_until(10 * SECOND, are_trusted), "{}", self.describe());
         self.restart(&[other]);
         self.next_write(other);
         let warnings =
