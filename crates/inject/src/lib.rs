@@ -243,6 +243,8 @@ bugs! {
     FastCallUncharged,
     /// A script stays in the shared interpreter, although a dedicated one would run out of memory for its replies.
     SharedInterpreterGetsFurther,
+    /// The fast path for transactions queues a command without the checks of its user and its arguments.
+    FastMultiUnchecked,
     /// The leader never learns of its own log write if that has ended before a voter's response.
     FlushReportNeverReleased,
     /// A rollback keeps the bytes that a command has overwritten in a long string.

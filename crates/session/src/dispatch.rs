@@ -3,7 +3,7 @@
 //! | module | contents |
 //! |---|---|
 //! | `admission` | ACL, renamed-command and DEBUG checks |
-//! | `fast_path` | handles runs of simple commands at once |
+//! | `fast_path`, `fast_multi`, `fast_scripts` | handle runs of simple commands, transactions and read-only scripts at once |
 //! | `multi` | MULTI, EXEC, DISCARD and WATCH |
 //! | `cluster_client` | commands that cluster clients send to every primary, and READONLY on a primary |
 //! | `cross_shard` | starts commands that touch several shards |
@@ -19,7 +19,9 @@
 pub(crate) mod admission;
 mod cluster_client;
 pub(crate) mod cross_shard;
+mod fast_multi;
 pub(crate) mod fast_path;
+mod fast_scripts;
 mod multi;
 pub(crate) mod pipeline;
 pub(crate) mod pipeline_split;
@@ -120,6 +122,8 @@ pub(crate) struct State {
     was_authenticated: bool,
     /// Set by each command that is not [simple](fast_path).
     pub(crate) has_seen_other: bool,
+    /// See [`Self::take_held_bytes`].
+    held_bytes: Option<usize>,
     /// The traffic of inline reads since the session last yielded for them.
     inline_bytes: Cell<usize>,
     /// The command being dispatched. A refusal counts in its statistics.
@@ -150,6 +154,7 @@ impl State {
             selects: false,
             was_authenticated,
             has_seen_other: false,
+            held_bytes: None,
             inline_bytes: Cell::new(0),
             dispatching: None,
             current: None,

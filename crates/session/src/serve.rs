@@ -541,7 +541,7 @@ fn unblock_after_close(node: &Node) {
 async fn run_cron(node: Rc<Node>) {
     let mut last = node.totals();
     loop {
-        clock::sleep(Duration::from_secs(1)).await;
+        clock::tick(Duration::from_secs(1)).await;
         let now = node.totals();
         node.shards.sample();
         node.shards.progress(node.slots_to_move());

@@ -14,7 +14,9 @@ use tokio::io::AsyncWriteExt;
 
 use crate::commands::log_in_by_certificate;
 use crate::connection::input::{Admission, Incoming, NO_MEMORY, RATE_CHECK_INTERVAL};
-use crate::connection::output::{OUTPUT_SOFT_BYTES, ReadAhead, drain, flush, may_execute, wait_for_event};
+use crate::connection::output::{
+    OUTPUT_SOFT_BYTES, ReadAhead, drain, flush, may_execute, wait_for_event, wait_for_input,
+};
 use crate::connection::wake::requeue;
 use crate::connection::{Connection, LARGE_BYTES, READS_PENDING_MAX};
 use crate::dispatch::fast_path::Rules;
@@ -44,6 +46,9 @@ const PIPELINE_REFUSAL_MAX: std::time::Duration = std::time::Duration::from_secs
 /// With this many clients, all ready sessions execute their input before any writes its replies. The writes then follow each other, so
 /// their code stays in the CPU cache, and a client with many connections is woken less often.
 const GROUPED_REPLIES_CLIENTS_MIN: usize = 32;
+
+/// The longest time for which the replies to MULTI and the queued commands wait for the reply to EXEC.
+const EXEC_HOLD_MAX: std::time::Duration = std::time::Duration::from_millis(20);
 
 /// Drives one connection: reads and dispatches its commands, and writes the replies.
 pub struct Session {
@@ -142,6 +147,7 @@ impl Session {
             decoder.set_limits(state.node.limits(&connection));
             let taken =
                 dispatch_buffered(stream, decoder, state, window, postponed.take(), &mut incoming).await?;
+            let awaits_exec = state.take_held_bytes() == Some(connection.output.bytes());
             if submit_gathered(stream, state).await? {
                 until_replied(stream, decoder, &connection, &state.node).await?;
                 if let Progress::Paused(args) = taken {
@@ -181,7 +187,9 @@ impl Session {
                     continue;
                 }
             };
-            let has_output = connection.output.bytes() > 0;
+            // The client waits for the reply to EXEC anyway, so the replies to MULTI and the queued commands can share its write.
+            let holds_output = awaits_exec && needs_input && !connection.in_flight.is_empty();
+            let has_output = !holds_output && connection.output.bytes() > 0;
             if std::mem::take(&mut has_new_input)
                 && needs_input
                 && has_output
@@ -189,7 +197,9 @@ impl Session {
             {
                 requeue().await;
             }
-            flush(stream, &connection).await?;
+            if !holds_output {
+                flush(stream, &connection).await?;
+            }
             if !needs_input && has_output && connection.output.bytes() == 0 {
                 // If that output was what held back the buffered commands, no event will follow.
                 connection.wake.notify_one();
@@ -261,8 +271,11 @@ impl Session {
                 connection.grow_input(decoder, |decoder| _ = decoder.buffer()).await;
             }
             let large = incoming.is_large();
-            let event = wait_for_event(stream, &connection, wants_more.then_some(&mut *decoder));
-            let read = if large || awaits_rest {
+            let event =
+                wait_for_input(stream, &connection, wants_more.then_some(&mut *decoder), !holds_output);
+            let read = if holds_output {
+                clock::timeout(EXEC_HOLD_MAX, event).await.unwrap_or(Ok(None))?
+            } else if large || awaits_rest {
                 tokio::select! {
                     biased;
                     read = event => read?,
@@ -334,7 +347,8 @@ async fn dispatch_buffered(
             continue;
         }
         if fast_path_tries > 0
-            && let Some((bytes, needs_input)) = state.try_fast_path(decoder, window)
+            && let Some((bytes, needs_input)) =
+                state.try_fast_multi(decoder, window).or_else(|| state.try_fast_path(decoder, window))
         {
             (taken, fast_path_tries) = (taken + bytes, 2);
             if needs_input {

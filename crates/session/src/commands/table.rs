@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::sync::LazyLock;
 
 use quorate_keyspace::Reply;
-use quorate_keyspace::command::{Command, introspect};
+use quorate_keyspace::command::{Command, Handler, introspect};
 
 use super::slots::Subject;
 use super::{
@@ -143,7 +143,15 @@ pub(super) fn record(command: &Command) -> Option<&'static Record> {
         LazyLock::new(|| RECORDS.iter().map(|record| (record.name, record)).collect());
     // By name: this table has the handlers of the session, and all HELP subcommands share one.
     let is_help = command.name.ends_with("|help");
-    if is_help { Some(&HELP) } else { BY_NAME.get(command.name).copied() }
+    if is_help {
+        return Some(&HELP);
+    }
+    // MULTI asks about each command that it queues.
+    if matches!(command.handler, Handler::Read(_) | Handler::Write(_)) {
+        debug_assert!(!BY_NAME.contains_key(command.name), "the keyspace executes {}", command.name);
+        return None;
+    }
+    BY_NAME.get(command.name).copied()
 }
 
 /// The names of the commands that a session executes itself.

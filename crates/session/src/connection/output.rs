@@ -275,14 +275,24 @@ pub(crate) async fn drain(stream: &mut Stream, connection: &Connection) -> io::R
 pub(crate) async fn wait_for_event(
     stream: &mut Stream,
     connection: &Connection,
+    decoder: Option<&mut Decoder>,
+) -> io::Result<Option<usize>> {
+    wait_for_input(stream, connection, decoder, true).await
+}
+
+/// The same, but it writes output only if it `sends`.
+pub(crate) async fn wait_for_input(
+    stream: &mut Stream,
+    connection: &Connection,
     mut decoder: Option<&mut Decoder>,
+    sends: bool,
 ) -> io::Result<Option<usize>> {
     poll_fn(|cx| {
         if connection.wake.poll(cx).is_ready() {
             return Poll::Ready(Ok(None));
         }
         let waiting = connection.output.writing.get();
-        if let Poll::Ready(Err(error)) = poll_send(stream, connection, cx) {
+        if sends && let Poll::Ready(Err(error)) = poll_send(stream, connection, cx) {
             return Poll::Ready(Err(error));
         }
         if connection.output.writing.get() < waiting {

@@ -72,6 +72,14 @@ impl Connection {
         self.complete_reply(&mut out, start);
     }
 
+    /// The same for a short status reply, which is equal in both protocols and counts as no command.
+    pub(crate) fn reply_with_status(&self, encoded: &'static [u8]) {
+        let mut out = self.output.buffer.borrow_mut();
+        let start = out.len();
+        out.extend_from_slice(encoded);
+        self.complete_reply(&mut out, start);
+    }
+
     /// Writes a reply that consists of pushes, which CLIENT REPLY does not suppress.
     pub(crate) fn reply_with_pushes(&self, run: &mut dyn FnMut(&mut Reply<'_>)) {
         self.stats.restart_timer();

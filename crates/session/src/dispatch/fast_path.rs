@@ -26,7 +26,7 @@ use crate::node::routes::Routes;
 /// A larger request is not simple. Parameters cannot set a limit below this.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// A run ends when it has this many bytes.
-const RUN_BYTES_MAX: usize = 256 << 10;
+pub(super) const RUN_BYTES_MAX: usize = 256 << 10;
 
 /// The kind of a simple command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,8 +75,13 @@ impl Rules {
             && self.placement.as_ref().map(Arc::as_ptr) == newer.placement.as_ref().map(Arc::as_ptr)
     }
 
+    /// Whether this node executes every command, in its only log.
+    pub(super) fn has_one_destination(&self) -> bool {
+        self.routes.is_none() && self.placement.is_none() && self.logs.is_none()
+    }
+
     #[inline]
-    fn allows(&self, command: &'static Command, args: &[&[u8]]) -> bool {
+    pub(super) fn allows(&self, command: &'static Command, args: &[&[u8]]) -> bool {
         command.accepts_arg_count(args.len())
             && self.users.as_ref().is_none_or(|users| users.check(self.user, command, args).is_ok())
             && self.renames.as_ref().is_none_or(|renames| !renames.affects(args[0]))
@@ -209,7 +214,7 @@ impl Run {
 }
 
 #[inline]
-fn split<'a>(input: &'a [u8], args: &mut Args<'a>) -> Split {
+pub(super) fn split<'a>(input: &'a [u8], args: &mut Args<'a>) -> Split {
     args.clear();
     split_request(input, REQUEST_BYTES_MAX, |arg| args.push(arg))
 }
@@ -227,6 +232,10 @@ pub(crate) fn requests(mut run: &[u8]) -> impl Iterator<Item = (Args<'_>, usize)
 impl State {
     /// The rules of this connection, unless something requires that each command be dispatched separately.
     pub(crate) fn fast_path_rules(&self) -> Option<Rules> {
+        if self.queue.is_some() { None } else { self.rules_in_or_outside_multi() }
+    }
+
+    pub(super) fn rules_in_or_outside_multi(&self) -> Option<Rules> {
         let (node, c) = (&self.node, &self.connection);
         let is_node_plain = node.is_ready()
             && !node.is_witness
@@ -235,8 +244,7 @@ impl State {
             && !node.stats.monitors.is_active()
             && !node.is_paused(|| true)
             && !node.search.indexer.stalls_writes();
-        let is_connection_plain = self.queue.is_none()
-            && !self.selects
+        let is_connection_plain = !self.selects
             && self.routes.is_none()
             && c.auth.authenticated.get()
             && c.auth.early_login.borrow().is_none()
@@ -269,6 +277,12 @@ impl State {
             return None;
         }
         let rules = self.fast_path_rules()?;
+        if pending == 0
+            && let Some(taken) = self.try_read_only_scripts(input, &rules, window)
+        {
+            decoder.consume(taken.0);
+            return Some(taken);
+        }
         let window = Window { pending, size: window, has_writes, reads: window.min(READS_PENDING_MAX) };
         RUN.with_borrow_mut(|run| {
             run.parse(input, &rules, window, |run, command, args| {

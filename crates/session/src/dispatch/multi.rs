@@ -26,11 +26,20 @@ const AUTH_IN_MULTI: CommandError =
 const EXECABORT: CommandError =
     CommandError::fixed("EXECABORT Transaction discarded because of previous errors.");
 
+const OK: &[u8] = b"+OK\r\n";
+const QUEUED: &[u8] = b"+QUEUED\r\n";
+
 /// The memory overhead of a queued command, and of each of its arguments.
 const COMMAND_BYTES: usize = 48;
 const ARG_BYTES: usize = 16;
 
 impl State {
+    /// If EXEC has submitted a transaction since the last call: the length of the replies to its MULTI and its queued commands. Output of
+    /// just that length has nothing else that the client could be waiting for.
+    pub(crate) fn take_held_bytes(&mut self) -> Option<usize> {
+        self.held_bytes.take()
+    }
+
     pub(super) fn multi(&mut self) -> Dispatch {
         if self.queue.is_some() {
             // A nested MULTI is an error, but does not abort the transaction.
@@ -188,7 +197,10 @@ impl State {
         if !is_large {
             add_step(queue, &self.node, &self.connection, command, args);
         }
-        self.reply_in_order(|_, reply| reply.simple("QUEUED"));
+        match self.connection.in_flight.is_empty() {
+            true => self.connection.reply_with_status(QUEUED),
+            false => self.reply_in_order(|_, reply| reply.simple("QUEUED")),
+        }
         if is_large { Dispatch::Large } else { Dispatch::Done }
     }
 
@@ -282,6 +294,7 @@ impl State {
                 return Dispatch::Done;
             }
         };
+        self.held_bytes = Some(OK.len() + queue.transaction.len() * QUEUED.len());
         // The watched keys count towards the size now. If there are any, nothing is in flight.
         if lane == Lane::Reads && queue.transaction.bytes() < LARGE_BYTES {
             self.enter(lane, shard);
@@ -349,6 +362,9 @@ fn add_step(
     command: &'static Command,
     args: &[&[u8]],
 ) {
+    if is_replicated(command) {
+        return queue.transaction.command(queue.db, args);
+    }
     let (node, connection) = (node.clone(), connection.clone());
     match command.handler {
         Handler::Connection(_) if command.control == Control::Select => {
@@ -370,7 +386,6 @@ fn add_step(
                 reply.end(begun, command, &args, CallContext::Transaction, 0);
             }));
         }
-        _ if is_replicated(command) => queue.transaction.command(queue.db, args),
         Handler::Session if commands::sets_parameters(command) => {
             commands::set_within_transaction(command, node, connection, &mut queue.transaction, args);
         }

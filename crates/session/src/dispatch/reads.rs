@@ -26,9 +26,14 @@ pub(super) fn submit_read(replica: &Replica, client: &Rc<dyn Client>, db: usize,
     if !lookup(args[0]).is_some_and(Command::is_script) {
         return replica.read(client, db, args);
     }
-    let mut batch = BatchBuilder::new();
-    batch.command_by(client.user(), db, args);
-    replica.read_element(client, batch.finish_alone());
+    replica.read_element(client, script_payload(client.user(), db, args));
+}
+
+/// Encodes a script for the read path.
+pub(super) fn script_payload(user: u64, db: usize, args: &[&[u8]]) -> Vec<u8> {
+    let mut batch = BatchBuilder::with_room(args.iter().map(|arg| arg.len() + 1).sum());
+    batch.command_by(user, db, args);
+    batch.finish_alone()
 }
 
 impl State {

@@ -268,7 +268,7 @@ pub(crate) async fn apply_changes(node: &Rc<Node>) {
     tokio::task::spawn_local(async move {
         let mut last = (Vec::new(), node.access.users());
         while let Some(configured) = &node.process.configured {
-            clock::sleep(INTERVAL).await;
+            clock::tick(INTERVAL).await;
             if level_of(&node) > level {
                 level = level_of(&node);
                 configured.retry_users(&node).await;
