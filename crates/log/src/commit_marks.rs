@@ -49,8 +49,13 @@ impl MarkSchedule {
 
 /// The write of all marks, unless there are none. It has each mark twice, because a crash may tear the write within one.
 pub(crate) fn write_op(watermark: &Arc<Path>, shards: &BTreeMap<ShardId, Shard>) -> Option<Op> {
-    let marks = shards.iter().filter_map(|(id, shard)| Some(encode(*id, shard.commit_mark()?)));
-    let bytes = Vec::from_iter(marks).as_flattened().repeat(2);
+    let mut bytes = Vec::with_capacity(2 * shards.len() * MARK_BYTES);
+    for (id, shard) in shards {
+        if let Some(mark) = shard.commit_mark() {
+            bytes.extend_from_slice(&encode(*id, mark));
+        }
+    }
+    bytes.extend_from_within(..);
     (!bytes.is_empty()).then(|| Op::Write {
         path: watermark.clone(),
         offset: MARKS_AT,

@@ -128,7 +128,7 @@ impl Writer {
             built.ops.append(&mut context.vote_ops);
             self.replace_run(context, &mut built);
         }
-        let mut headers = Buffers::with_capacity((group.records.len() + 2) * HEADER_BYTES);
+        let mut headers = Buffers::for_records(&group.records);
         if let Some(roll) = group.roll.take() {
             self.roll(roll, context.prepared.take(), &mut headers, &mut built);
         }
@@ -194,10 +194,8 @@ impl Writer {
         assert_eq!(self.end, group.lsn, "a group starts at its assigned LSN");
         let number = self.segment.id.number;
         let mark = GroupMark { segment: number, lsn: group.lsn, durable, end: group.end };
-        self.seal(&Record::new(RecordType::Group, ShardId(0), (0, 0), mark.encode()), out);
-        for record in &group.records {
-            self.seal(record, out);
-        }
+        let group_record = Record::new(RecordType::Group, ShardId(0), (0, 0), mark.encode());
+        self.seal(std::iter::once(&group_record).chain(&group.records), out);
         assert_eq!(self.end, group.end, "a group ends at its assigned LSN");
     }
 
@@ -211,10 +209,13 @@ impl Writer {
         }
     }
 
-    fn seal(&mut self, record: &Record, out: &mut Buffers) {
-        self.chain = record.seal(self.segment.id.seed(), self.end, self.chain, &mut out.gathering);
-        out.payload(&record.payload);
-        self.end += record.size();
+    fn seal<'a>(&mut self, records: impl IntoIterator<Item = &'a Record>, out: &mut Buffers) {
+        let seed = self.segment.id.seed();
+        for record in records {
+            self.chain = record.seal(seed, self.end, self.chain, &mut out.gathering);
+            out.payload(&record.payload);
+            self.end += record.size();
+        }
     }
 
     /// Switches to a new segment. The old one is fsynced first, because the new start record asserts that it is durable.
@@ -230,7 +231,7 @@ impl Writer {
         };
         self.segment = roll.segment;
         self.end = self.segment.start;
-        self.seal(&roll.start_record, out);
+        self.seal([&roll.start_record], out);
     }
 
     fn sync(&mut self, built: &mut GroupOps) {
@@ -298,7 +299,11 @@ struct Buffers {
 }
 
 impl Buffers {
-    fn with_capacity(bytes: usize) -> Buffers {
+    /// Has room for these records, their group record and an end-of-write mark.
+    fn for_records(records: &[Record]) -> Buffers {
+        let copied = records.iter().map(|record| record.payload.len());
+        let copied: usize = copied.filter(|len| *len <= PAYLOAD_COPIED_BYTES_MAX).sum();
+        let bytes = 2 * GROUP_BYTES as usize + records.len() * HEADER_BYTES + copied;
         Buffers { done: Vec::new(), gathering: BytesMut::with_capacity(bytes), len: 0 }
     }
 

@@ -36,7 +36,8 @@ pub(crate) struct IncrementalRead {
 
 impl IncrementalRead {
     pub(crate) fn new(shard: ShardId, plan: ReadPlan) -> Self {
-        let entries = Vec::with_capacity(plan.on_disk.len() + plan.cached.len());
+        let count = if plan.on_disk.is_empty() { 0 } else { plan.on_disk.len() + plan.cached.len() };
+        let entries = Vec::with_capacity(count);
         Self { shard, plan, done: 0, entries, part: BytesMut::new(), crc: 0 }
     }
 
@@ -48,6 +49,9 @@ impl IncrementalRead {
     /// Reads one batch of small entries or one chunk of a large entry, blocking on the disk. Returns the entries once all are read, which
     /// is immediately if all are cached.
     pub(crate) fn step(&mut self, disk: &dyn Disk) -> io::Result<Option<Vec<Entry>>> {
+        if self.plan.on_disk.is_empty() {
+            return Ok(Some(std::mem::take(&mut self.plan.cached)));
+        }
         if let Some(first) = self.plan.on_disk.get(self.done) {
             let segments = &self.plan.segments;
             let segment = &segments[segments.partition_point(|s| s.start <= first.location.lsn) - 1];

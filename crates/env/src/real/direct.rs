@@ -65,7 +65,12 @@ impl DirectTail {
             aligned(&mut memory)[..head].copy_from_slice(&blocks[..head]);
             (self.memory, self.zeros_from) = (memory, head);
         }
-        let (blocks, mut at) = (&mut aligned(&mut self.memory)[..len], head);
+        let memory = aligned(&mut self.memory);
+        // Earlier appends may have left bytes behind the new end.
+        memory[end..self.zeros_from.max(end)].fill(0);
+        self.zeros_from = end;
+
+        let (blocks, mut at) = (&mut memory[..len], head);
         if is_injected(Bug::DirectWriteLosesHead) {
             blocks[..head].fill(0);
         }
@@ -73,9 +78,6 @@ impl DirectTail {
             blocks[at..at + buf.len()].copy_from_slice(buf);
             at += buf.len();
         }
-        blocks[end..self.zeros_from.clamp(end, len)].fill(0);
-        // Earlier appends may have left bytes beyond these blocks.
-        self.zeros_from = if self.zeros_from > len { self.zeros_from } else { end };
         debug_assert!(
             blocks[end..].iter().all(|byte| *byte == 0),
             "recovery takes zeros for the end of the log"

@@ -385,7 +385,8 @@ impl Handles {
     /// Returns the handle of an existing file, opening it if necessary.
     fn file(&mut self, path: &Path) -> io::Result<&OwnedFd> {
         match self.position(path) {
-            Some(at) => self.open[at..].rotate_left(1),
+            // It is mostly among the last two, for which `rotate_left` is slow.
+            Some(at) => (at + 1..self.open.len()).for_each(|next| self.open.swap(next - 1, next)),
             None => {
                 let file = retry(|| rustix::fs::open(path, OFlags::RDWR | OFlags::CLOEXEC, Mode::empty()))
                     .map_err(|errno| with_context("open", path, errno))?;
@@ -416,9 +417,17 @@ impl Handles {
 
 /// Writes all of `bufs` from `offset` on, in as few system calls as the kernel allows.
 fn write_all(file: &OwnedFd, mut offset: u64, bufs: &[Bytes]) -> io::Result<()> {
-    let mut slices: Vec<IoSlice<'_>> =
-        bufs.iter().filter(|buf| !buf.is_empty()).map(|buf| IoSlice::new(buf)).collect();
-    let mut rest = slices.as_mut_slice();
+    let (mut one, mut many);
+    let mut rest: &mut [IoSlice<'_>] = match bufs {
+        [buf] if !buf.is_empty() => {
+            one = [IoSlice::new(buf)];
+            &mut one
+        }
+        _ => {
+            many = Vec::from_iter(bufs.iter().filter(|buf| !buf.is_empty()).map(|buf| IoSlice::new(buf)));
+            &mut many
+        }
+    };
     while !rest.is_empty() {
         let at_once = rest.len().min(IOV_MAX);
         let written = retry(|| rustix::io::pwritev(file, &rest[..at_once], offset))?;

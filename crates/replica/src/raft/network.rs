@@ -473,7 +473,7 @@ fn response_stream(
 /// fails, the stream ends. Returns the connection if the follower has accepted every request.
 async fn pump<S>(
     connection: Connection,
-    input: S,
+    mut input: S,
     answers: &mpsc::Sender<Appended>,
     unprocessed: &UnprocessedSends,
     announced: &Announced,
@@ -494,7 +494,10 @@ where
     let (mut open, mut is_withheld) = (true, false);
     // The last entry that this stream has sent, or has asked the follower about.
     let mut sent_up_to: Option<LogId> = None;
-    let (mut wait, mut input) = (pin!(quorate_env::sleep(STALL_TIMEOUT)), LazyPoll::new(input));
+    let mut wait = pin!(quorate_env::sleep(STALL_TIMEOUT));
+    let mut input = LazyPoll::new(futures_util::stream::poll_fn(|cx| {
+        adaptive_timeouts::as_of(unprocessed.oldest(), || input.poll_next_unpin(cx))
+    }));
     let mut closed = LazyPoll::new(poll_fn(|cx| answers.poll_closed(cx)));
     while open || held.is_some() || !outstanding.is_empty() {
         if held.is_some() {
@@ -502,8 +505,6 @@ where
         } else if let Some(oldest) = outstanding.front() {
             wait.as_mut().reset(oldest.sent + oldest.timeout);
         }
-        let request =
-            poll_fn(|cx| adaptive_timeouts::as_of(unprocessed.oldest(), || input.poll_next_unpin(cx)));
         let send = tokio::select! {
             biased;
             message = reader.next_message(), if !outstanding.is_empty() => {
@@ -526,7 +527,7 @@ where
                 }
                 continue;
             }
-            request = request, if open && outstanding.len() < PIPELINE_MAX => {
+            request = input.next(), if open && outstanding.len() < PIPELINE_MAX => {
                 let Some(request) = request else { open = false; continue };
                 held = None;
                 let commits_large = large.is_some() && large <= request.leader_commit;

@@ -206,7 +206,10 @@ impl Replica {
 
         let (mut rooms, mut entries) = (Vec::with_capacity(work.len()), VecDeque::new());
         for (more, room) in work {
-            entries.extend(more);
+            match entries.is_empty() {
+                true => entries = more.into(),
+                false => entries.extend(more),
+            }
             rooms.push(room);
         }
         while let Some(position) = self.first_held(&entries) {

@@ -2,12 +2,13 @@
 
 use std::io;
 
-use bytes::{Buf, Bytes};
+use bytes::{Buf, BufMut, Bytes};
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use smallvec::SmallVec;
 
 use super::frame::{LARGE_BYTES, MessageWriter};
-use crate::codec::{decode_entry, encode_entry, v5};
+use crate::codec::v5::{self, StableEncoding};
+use crate::codec::{decode_entry, encode_entry};
 use crate::types::{LeaderId, LogId, TypeConfig, Vote, log_id, term_of};
 
 type Append = AppendEntriesRequest<TypeConfig>;
@@ -15,21 +16,26 @@ type Append = AppendEntriesRequest<TypeConfig>;
 /// Most requests have at most this many entries.
 const FEW: usize = 2;
 
+/// The vote, the previous and the committed log ID, and the number of entries.
+const HEADER_BYTES: usize = 3 * (8 + 8 + 1) + 4;
+/// The index, the term, the kind and the length of an entry.
+const ENTRY_HEADER_BYTES: usize = 8 + 8 + 1 + 4;
+
+/// A response has a few tags and two integers of up to 10 bytes each.
+const REPLY_BYTES_MAX: usize = 32;
+
 /// Encodes a request into the writer's buffer.
 pub(crate) fn encode_append<W: tokio::io::AsyncWrite + Unpin>(out: &mut MessageWriter<W>, request: &Append) {
-    let mut head = Vec::with_capacity(64 + request.entries.len() * 21);
-    put_u64(&mut head, request.vote.leader_id.term);
-    put_u64(&mut head, request.vote.leader_id.voted_for);
-    head.push(u8::from(request.vote.committed));
-    put_log_id(&mut head, request.prev_log_id.as_ref());
-    put_log_id(&mut head, request.leader_commit.as_ref());
-    head.extend_from_slice(&(request.entries.len() as u32).to_le_bytes());
+    let header = encode_header(request);
+    if request.entries.is_empty() {
+        return out.push(&[&header]);
+    }
+
     let records: SmallVec<[_; FEW]> = request.entries.iter().map(encode_entry).collect();
-    for r in &records {
-        put_u64(&mut head, r.index);
-        put_u64(&mut head, r.term);
-        head.push(r.kind);
-        head.extend_from_slice(&(r.payload.len() as u32).to_le_bytes());
+    let mut head = Vec::with_capacity(HEADER_BYTES + records.len() * ENTRY_HEADER_BYTES);
+    head.extend_from_slice(&header);
+    for record in &records {
+        head.extend_from_slice(&encode_entry_header(record));
     }
     if records.iter().map(|r| r.payload.len()).sum::<usize>() > LARGE_BYTES {
         let payloads = records.into_iter().map(|r| r.payload);
@@ -61,9 +67,14 @@ pub(crate) fn decode_append(mut message: Bytes) -> io::Result<Append> {
     Ok(Append { vote, prev_log_id, entries, leader_commit })
 }
 
-/// Encodes the response to a request.
-pub(crate) fn encode_append_reply(result: &StreamAppendResult<TypeConfig>) -> Bytes {
-    v5::encode(result)
+/// Encodes the response to a request, without an allocation.
+pub(crate) fn encode_append_reply(
+    result: &StreamAppendResult<TypeConfig>,
+) -> SmallVec<[u8; REPLY_BYTES_MAX]> {
+    let mut buffer = [0; REPLY_BYTES_MAX];
+    let reply = postcard::to_slice(&result.to_form(), &mut buffer).expect("every response fits");
+    let len = reply.len();
+    SmallVec::from_buf_and_len(buffer, len)
 }
 
 /// Decodes the response to a request.
@@ -71,14 +82,29 @@ pub(crate) fn decode_append_reply(message: &[u8]) -> io::Result<StreamAppendResu
     v5::decode(message)
 }
 
-fn put_u64(out: &mut Vec<u8>, v: u64) {
-    out.extend_from_slice(&v.to_le_bytes());
+fn encode_header(request: &Append) -> [u8; HEADER_BYTES] {
+    let mut header = [0; HEADER_BYTES];
+    let mut out = &mut header[..];
+    out.put_u64_le(request.vote.leader_id.term);
+    out.put_u64_le(request.vote.leader_id.voted_for);
+    out.put_u8(request.vote.committed.into());
+    for id in [&request.prev_log_id, &request.leader_commit] {
+        out.put_u8(id.is_some().into());
+        out.put_u64_le(id.as_ref().map_or(0, term_of));
+        out.put_u64_le(id.map_or(0, |id| id.index));
+    }
+    out.put_u32_le(request.entries.len() as u32);
+    header
 }
 
-fn put_log_id(out: &mut Vec<u8>, id: Option<&LogId>) {
-    out.push(u8::from(id.is_some()));
-    put_u64(out, id.map_or(0, term_of));
-    put_u64(out, id.map_or(0, |id| id.index));
+fn encode_entry_header(record: &quorate_log::Entry) -> [u8; ENTRY_HEADER_BYTES] {
+    let mut header = [0; ENTRY_HEADER_BYTES];
+    let mut out = &mut header[..];
+    out.put_u64_le(record.index);
+    out.put_u64_le(record.term);
+    out.put_u8(record.kind);
+    out.put_u32_le(record.payload.len() as u32);
+    header
 }
 
 fn get_log_id(m: &mut Bytes) -> io::Result<Option<LogId>> {
@@ -106,5 +132,21 @@ fn check(m: &Bytes, len: usize) -> io::Result<()> {
     match m.len() >= len {
         true => Ok(()),
         false => Err(io::Error::new(io::ErrorKind::InvalidData, "an append request is truncated")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::raft::StreamAppendError;
+
+    use super::*;
+
+    #[test]
+    fn the_largest_responses_have_their_stable_form() {
+        let (id, vote) = (log_id(u64::MAX, u64::MAX), Vote::new_committed(u64::MAX, u64::MAX));
+        let errors = [StreamAppendError::Conflict(id), StreamAppendError::HigherVote(vote)];
+        for result in errors.map(Err).into_iter().chain([Ok(None), Ok(Some(id))]) {
+            assert_eq!(encode_append_reply(&result)[..], v5::encode(&result));
+        }
     }
 }

@@ -45,7 +45,8 @@ impl Node {
     #[cold]
     fn pick(&self, args: &[&[u8]]) {
         let (Sampler { gap, left, picked }, random) = (&self.sampler, self.random());
-        if let Some(key) = keys_of(args).nth((random >> 32) as usize % keys_of(args).count().max(1)) {
+        let keys = Args::from_iter(keys_of(args));
+        if let Some(key) = keys.get((random >> 32) as usize % keys.len().max(1)) {
             self.cluster.record_key_sample(HotKeySample::new(key, gap.get() + 1));
         }
         picked.set((picked.get() + 1) % PER_SECOND);
