@@ -11,10 +11,11 @@ use openraft::errors::RaftError;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use quorate_env::Instant;
 use quorate_inject::{Bug, is_injected};
+use tokio::sync::oneshot;
 
 use super::Raft;
 use super::network::NS_PER_BYTE;
-use crate::types::TypeConfig;
+use crate::types::{TypeConfig, Vote};
 
 /// Fewer bytes take a small part of the leader lease.
 const LARGE_BYTES: u64 = 1 << 20;
@@ -49,10 +50,15 @@ pub(super) async fn heartbeat(
     tokio::select! {
         biased;
         response = raft.append_entries(request) => response,
-        Ok(true) = raft.with_raft_state(move |state| *state.vote_ref() == vote), if is_flushed => {
-            Ok(AppendEntriesResponse::Success)
-        }
+        true = has_vote(raft, vote), if is_flushed => Ok(AppendEntriesResponse::Success),
     }
+}
+
+/// Unlike `Raft::with_raft_state`, this logs no error if it is cancelled.
+async fn has_vote(raft: &Raft, vote: Vote) -> bool {
+    let (tx, rx) = oneshot::channel();
+    let asked = raft.external_request(move |state| _ = tx.send(*state.vote_ref() == vote)).await;
+    asked.is_ok() && rx.await == Ok(true)
 }
 
 #[cfg(test)]
