@@ -132,6 +132,9 @@ pub struct Behaviour {
     pub skips_unaffected_state: bool,
     /// The leader of a log executes the commands of other nodes' transactions on its large values, and validates their reads without locks.
     pub answers_remote_calls: bool,
+    /// A Lua number becomes the shortest command argument that has its value, and a whole number in the field `double` of a result is a
+    /// double. When off, 0.1 has 17 digits, and such a result is an empty array.
+    pub converts_numbers_as_redis: bool,
 }
 
 impl Behaviour {
@@ -197,6 +200,7 @@ impl Behaviour {
             bounds_bookkeeping: level >= 9,
             skips_unaffected_state: level >= 9,
             answers_remote_calls: level >= 9,
+            converts_numbers_as_redis: level >= 9,
         }
     }
 }

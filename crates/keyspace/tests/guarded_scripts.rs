@@ -214,6 +214,28 @@ fn numbers_stay_what_they_are() {
 }
 
 #[test]
+fn a_number_is_passed_and_returned_as_in_redis_from_cluster_version_9_on() {
+    for (code, eight, nine) in [
+        ("return redis.call('ECHO', 19.99)", "\"19.989999999999998\"", "\"19.99\""),
+        ("return redis.call('ECHO', 1/3)", "\"0.33333333333333331\"", "\"0.3333333333333333\""),
+        ("return redis.call('ECHO', 1e-7)", "\"9.9999999999999995e-08\"", "\"1e-7\""),
+        ("return redis.call('ECHO', 2^63)", "\"9.2233720368547758e+18\"", "\"9223372036854776000\""),
+        ("return redis.call('ECHO', -1/0)", "\"-inf\"", "\"-inf\""),
+        ("return {double = 2.5}", "\"2.5\"", "\"2.5\""),
+        ("return {double = 1}", "[]", "\"1\""),
+        (
+            "redis.call('ZADD', 'z', 3, 'm') redis.setresp(3) return redis.call('ZSCORE', 'z', 'm')",
+            "[]",
+            "\"3\"",
+        ),
+    ] {
+        for (level, expected) in [(8, eight), (9, nine)] {
+            assert_eq!(eval(&mut Replica::at_level(level, 1), code), expected, "{code} at level {level}");
+        }
+    }
+}
+
+#[test]
 fn a_result_of_a_hundred_gigabytes_fails_without_being_built() {
     let mut r = Replica::new(1);
     r.run_args(0, &[b"\0directory.set", b"config.script-memory-max", b"16777216"]);

@@ -3,7 +3,7 @@
 use std::rc::Rc;
 
 use mlua::{BorrowedBytes, Function, Lua, MultiValue, Table, Value};
-use quorate_data::number::format_f64_17g;
+use quorate_data::number::{format_f64, format_f64_17g};
 use smallvec::SmallVec;
 
 use super::{
@@ -233,7 +233,7 @@ pub(super) fn number_text(x: f64, shared: &SharedState) -> Vec<u8> {
     if x.trunc() == x && is_integer {
         return (x as i64).to_string().into_bytes();
     }
-    format_f64_17g(x).into_bytes()
+    if shared.level.converts_numbers_as_redis { format_f64(x) } else { format_f64_17g(x) }.into_bytes()
 }
 
 fn error_reply(lua: &Lua, args: MultiValue) -> mlua::Result<Table> {

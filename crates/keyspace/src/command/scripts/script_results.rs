@@ -27,6 +27,7 @@ pub(crate) fn to_reply(
             resp3,
             stops_at_limit: level.measures_contents,
             skips_markers_of_arrays: level.charges_commands,
+            has_whole_doubles: level.converts_numbers_as_redis,
             reply,
         }
         .put(value, 0)?,
@@ -40,6 +41,8 @@ struct Writer<'a, 'b> {
     stops_at_limit: bool,
     /// Looking for a marker allocates, and that can fail. The released cluster versions keep that failure.
     skips_markers_of_arrays: bool,
+    /// `mlua` presents a whole number as an integer. The released cluster versions do not take that for a double.
+    has_whole_doubles: bool,
     reply: &'a mut Reply<'b>,
 }
 
@@ -85,7 +88,9 @@ impl Writer<'_, '_> {
             self.reply.simple(&text.to_string_lossy().replace(['\r', '\n'], " "));
             return Ok(true);
         }
-        if let Some(x) = table.raw_get::<Value>("double")?.as_f64() {
+        let double = table.raw_get::<Value>("double")?;
+        let whole = double.as_i64().filter(|_| self.has_whole_doubles);
+        if let Some(x) = double.as_f64().or(whole.map(|n| n as f64)) {
             self.reply.double(x);
             return Ok(true);
         }
