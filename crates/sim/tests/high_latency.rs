@@ -49,6 +49,25 @@ fn idle_clusters_take_writes_at_any_distance() {
     }
 }
 
+/// A binary search of the followers' logs would take about 40 round trips.
+#[test]
+fn a_failover_takes_few_round_trips_also_with_a_long_log() {
+    const ROUND_TRIP_MS: u32 = 100;
+    let mut c = SimCluster::new(4, 3);
+    let mut client = c.connect(1);
+    for _ in 0..1000 {
+        c.call(&mut client, &[b"INCR", b"n"], SECOND).expect("the cluster is healthy");
+    }
+    set_round_trips(&mut c, &[(1, 2, ROUND_TRIP_MS), (1, 3, ROUND_TRIP_MS), (2, 3, ROUND_TRIP_MS)]);
+    c.run_for(8 * SECOND);
+
+    let leader = c.leader().expect("there is a leader");
+    c.crash(leader);
+    assert!(c.run_until(|c| c.leader().is_some_and(|new| new != leader), 5 * SECOND), "{}", c.describe());
+    let took = write_after(&mut c, leader % 3 + 1, Duration::ZERO);
+    assert!(took < 10 * ROUND_TRIP_MS * MS, "{took:?}");
+}
+
 /// Two near each other, and one far away. The leader dies: one of those near each other, or the one far away.
 #[test]
 fn three_regions_bear_the_loss_of_one() {

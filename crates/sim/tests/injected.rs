@@ -79,11 +79,13 @@ fn chosen(scenarios: &[Scenario]) -> impl Iterator<Item = &Scenario> {
 fn catching_seed(bug: Bug) -> u64 {
     match bug {
         Bug::TruncatedSuffixReturns | Bug::TruncateCommitted | Bug::RecoveringVotersAwaitOldLeader => 1,
-        Bug::CachesOutliveSnapshot | Bug::ExpiryInvalidatedLate | Bug::RecoveredShardKeepsLocks => 1,
-        Bug::CommitRecordNotSynced | Bug::RegionWaitSkipsFsync | Bug::SharedLockIgnored => 1,
-        Bug::SkipFsync => 2,
+        Bug::NoLeaseMargin | Bug::ExpiryInvalidatedLate | Bug::RecoveredShardKeepsLocks => 1,
+        Bug::CommitRecordNotSynced | Bug::SharedLockIgnored => 1,
+        Bug::SkipFsync | Bug::CachesOutliveSnapshot => 2,
+        Bug::LearnerAheadOfFsync => 3,
         Bug::FoundSnapshotNotSynced | Bug::IgnoreFailedFsync => 4,
-        Bug::SnapshotBeforeLog => 6,
+        Bug::RegionWaitSkipsFsync => 5,
+        Bug::SnapshotBeforeLog => 13,
         _ => 0,
     }
 }

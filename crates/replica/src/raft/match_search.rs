@@ -1,10 +1,11 @@
-//! Shortens a new leader's search for the end of the log of a node in another region.
+//! Shortens a new leader's search for the end of the log of a remote member.
 //!
-//! openraft finds a follower's match index by binary search, with one round trip per step. Between regions, that takes seconds. So the leader
+//! openraft finds a follower's match index by binary search, with one round trip per step. Between sites, that takes seconds. So the leader
 //! first asks the follower for the last entry from before its election. A follower that has this entry has all earlier ones too (Raft's Log Matching
 //! Property), and the steps up to it need no message.
 
 use std::future::{Future, poll_fn};
+use std::io;
 use std::time::Duration;
 
 use futures_util::{Stream, StreamExt};
@@ -42,7 +43,7 @@ impl MatchSearch {
     }
 
     /// Takes openraft's next request. `ask` sends an empty request, and returns whether the follower accepted it.
-    pub(super) async fn step<F: Future<Output = bool>>(
+    pub(super) async fn step<F: Future<Output = io::Result<bool>>>(
         &mut self,
         input: &mut (impl Stream<Item = Append> + Unpin),
         ask: impl FnOnce(Append) -> F,
@@ -54,7 +55,7 @@ impl MatchSearch {
         };
         // Between two steps, openraft sends the commit index in a request without entries. A later request carries it again.
         let last = request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id);
-        // An entry of the leader's own term counts for the commit index, so only the connection for entries may acknowledge it.
+        // An entry of the leader's own term counts for the commit index, so only the follower may acknowledge it.
         let is_confirmed = |last: &LogId| *last <= self.end && term_of(last) < request.vote.leader_id.term;
         let Some(last) = last.filter(is_confirmed) else {
             return Step::Ended(Some(request));
@@ -64,7 +65,7 @@ impl MatchSearch {
             let prev_log_id = Some(self.end);
             let question =
                 Append { vote: request.vote, prev_log_id, entries: Vec::new(), leader_commit: None };
-            if !ask(question).await && !is_injected(Bug::MatchIsAssumed) {
+            if !ask(question).await.unwrap_or(false) && !is_injected(Bug::MatchIsAssumed) {
                 return Step::Ended(Some(request));
             }
             self.confirmed_at = Some(asked_at);

@@ -58,6 +58,8 @@ const OTHER_SHARDS_BACKOFF_MAX: Duration = Duration::from_millis(200);
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The extra timeout per byte sent. It allows for a slow disk or network of 20 MB/s.
 pub(super) const NS_PER_BYTE: u64 = 50;
+/// From this round-trip time on, a member is remote, like one in another region. A binary search of its log would take a noticeable time.
+const REMOTE_ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
 /// Timeout of a small request. It is raised to several round trips if that is longer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -82,7 +84,8 @@ impl Network {
         let last = self.log.state(self.shard).last.map(|(index, term)| log_id(term, index));
         let membership = self.membership.lock().expect("not poisoned");
         let own = membership.membership().get_node(&self.peers.identity().node_id());
-        let is_remote = own.is_some_and(|own| own.region != node.region);
+        let is_remote = own.is_some_and(|own| own.region != node.region)
+            || self.peers.round_trip(target).estimate().is_some_and(|time| time >= REMOTE_ROUND_TRIP_MIN);
         PeerClient {
             peers: self.peers.clone(),
             snapshots: self.snapshots.clone(),
@@ -140,9 +143,9 @@ pub(crate) struct PeerClient {
     purpose: Purpose,
     /// The earliest time to reconnect after a failure. Without it, openraft would retry with every new entry.
     dial_from: Option<Instant>,
-    /// For a node in another region, until the first entries are sent.
+    /// For a remote member, until the first entries are sent.
     search: Option<MatchSearch>,
-    /// For a node in another region: a connection for the next stream. openraft starts a stream for each step of its search.
+    /// For a remote member: a connection for the next stream. openraft starts a stream for each step of its search.
     idle: Option<Arc<Mutex<Option<Connection>>>>,
 }
 
@@ -238,13 +241,32 @@ impl PeerClient {
         }
     }
 
-    /// Sends an empty append request, and returns whether the follower accepted it. Opens the connection for entries meanwhile.
-    async fn accepts(&self, request: AppendEntriesRequest<TypeConfig>) -> bool {
-        let (answer, connection) = tokio::join!(self.call(Request::Heartbeat(request)), self.dial());
+    /// Sends an empty append request, and returns whether the follower accepted it. The next stream then gets the connection.
+    ///
+    /// The request may truncate the follower's log. So it must not be a heartbeat: only on the connection for entries does the follower
+    /// compare the histories first (R5).
+    async fn accepts(&self, request: AppendEntriesRequest<TypeConfig>) -> io::Result<bool> {
+        let mut connection = self.dial().await?;
+        encode_append(&mut connection.writer, &request);
+        let exchange = async {
+            connection.writer.flush().await?;
+            connection.reader.next().await?.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))
+        };
+        let limit = self.peers.round_trip(self.target).timeout(REQUEST_TIMEOUT);
+        let response = quorate_env::timeout(limit, exchange).await.map_err(|_| io::ErrorKind::TimedOut)??;
+        let Ok(Some(last)) = decode_append_reply(&response)? else { return Ok(false) };
+
+        // openraft learns of this acknowledgement, so it is recorded like that of any other request.
+        let (term, run) = (request.vote.leader_id.term, connection.run);
+        self.peers
+            .identity()
+            .record_acknowledged(term, self.target, run, last.index)
+            .map_err(io::Error::other)?;
+        self.peers.promises.record_acknowledgement(self.target, run);
         if let Some(idle) = &self.idle {
-            *idle.lock().expect("not poisoned") = connection.ok();
+            *idle.lock().expect("not poisoned") = Some(connection);
         }
-        matches!(answer, Ok(Response::Append(Ok(_))))
+        Ok(true)
     }
 
     /// Repeats a heartbeat until the follower responds once. openraft waits for a response before it sends the next heartbeat, so a distant
