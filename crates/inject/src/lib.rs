@@ -247,6 +247,8 @@ bugs! {
     FastMultiUnchecked,
     /// The leader never learns of its own log write if that has ended before a voter's response.
     FlushReportNeverReleased,
+    /// A connection continues although its SELECT, MULTI or WATCH was refused while the node was loading.
+    RefusedSetupIgnored,
     /// A rollback keeps the bytes that a command has overwritten in a long string.
     StringEditNotUndone,
     /// QWAIT stays blocked when its queue is deleted.

@@ -362,6 +362,13 @@ impl Decoder {
         self.inbox.bytes_to_move(self.announced_bytes().saturating_sub(self.inbox.len()))
     }
 
+    /// The name of the current incomplete request, if that has arrived.
+    #[must_use]
+    pub fn incomplete_name(&self) -> Option<&[u8]> {
+        let name = self.spans.first().filter(|_| matches!(self.progress, Progress::Bulks { .. }))?;
+        Some(name.of(self.inbox.unread()))
+    }
+
     /// Discards the current incomplete request, including the part that has yet to arrive. [`next`](Self::next) continues with the
     /// following request. Returns false if no multibulk request is in progress.
     pub fn skip(&mut self) -> bool {

@@ -11,6 +11,7 @@
 //! | `publish` | PUBLISH behind pending writes |
 //! | `reads` | inline reads, read-only scripts, and the limit on reads in flight |
 //! | `redirect` | MOVED redirects |
+//! | `refused_setup` | closes a connection whose SELECT, MULTI or WATCH was refused while the node was loading |
 //! | `regions` | commands on keys of other active-active regions |
 //! | `replay` | the ONCE requests of a lost-writes file below cluster version 8 |
 //! | `search` | transactions and scripts that search |
@@ -28,6 +29,7 @@ pub(crate) mod pipeline_split;
 mod publish;
 mod reads;
 mod redirect;
+mod refused_setup;
 mod regions;
 mod replay;
 mod search;
@@ -57,6 +59,7 @@ use crate::node::Node;
 use crate::regions::forward::Forwarding;
 use crate::stats::Monitors;
 use admission::admit;
+use refused_setup::RefusedSetup;
 
 /// The result of dispatching a command.
 pub(crate) enum Dispatch {
@@ -107,6 +110,7 @@ pub(crate) struct State {
     /// A large transaction that waits to be submitted.
     large: Option<Transaction>,
     watches: Rc<RefCell<Watches>>,
+    refused_setup: RefusedSetup,
     /// The internal commands that record the lost ONCE requests of the current command or transaction.
     replayed: Vec<Vec<Vec<u8>>>,
     /// The commands that are forwarded to another region.
@@ -147,6 +151,7 @@ impl State {
             large: None,
             replayed: Vec::new(),
             watches,
+            refused_setup: RefusedSetup::default(),
             forwarding: Rc::default(),
             waits_for_region: None,
             script_barrier: None,
@@ -253,6 +258,11 @@ impl State {
         if let Some(refused) = self.check_state(command, args) {
             return refused;
         }
+        if !self.refused_setup.is_empty()
+            && let Some(dispatched) = self.check_refused_setup(command, args)
+        {
+            return dispatched;
+        }
         if self.node.is_paused(|| self.may_change(command, args)) && !command.has(Props::IGNORES_PAUSE) {
             return Dispatch::WhenResumed;
         }
@@ -289,7 +299,8 @@ impl State {
         let c = &self.connection;
         c.last_command.set(command.name);
         if !self.node.is_ready() {
-            return self.check_while_loading(command, args);
+            let refused = self.check_while_loading(command, args);
+            return refused.inspect(|_| self.note_refused(command, args));
         }
         if c.auth.early_login.borrow().is_some() {
             return Some(self.deny(&Denied::UserDeleted, command, args));
@@ -336,6 +347,7 @@ impl State {
     /// Refuses a command that the current state of the connection or the cluster does not allow.
     fn check_state(&mut self, command: &'static Command, args: &[&[u8]]) -> Option<Dispatch> {
         if self.node.cluster.lacks_keys() && uses_keys(command) {
+            self.note_refused(command, args);
             return Some(self.refuse(&LACKS_KEYS));
         }
         if self.connection.modes.monitors.get() && command.flags.intersects(DATA) {

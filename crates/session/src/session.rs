@@ -239,7 +239,7 @@ impl Session {
                 && decoder.announced_bytes() > LOADING_REQUEST_BYTES
                 && !connection.auth.authenticated.get()
                 && !state.node.is_ready()
-                && decoder.skip()
+                && state.skip_request(decoder)
             {
                 state.refuse(&LOADING);
                 continue;
@@ -252,7 +252,7 @@ impl Session {
                     if state.would_overtake() {
                         until_idle(stream, &connection).await?;
                     }
-                    if decoder.skip() {
+                    if state.skip_request(decoder) {
                         state.refuse(&NO_MEMORY);
                     }
                     state.discard_queued();

@@ -246,6 +246,7 @@ impl State {
             && !node.search.indexer.stalls_writes();
         let is_connection_plain = !self.selects
             && self.routes.is_none()
+            && self.refused_setup.is_empty()
             && c.auth.authenticated.get()
             && c.auth.early_login.borrow().is_none()
             && c.modes.reply.get() == ReplyMode::On

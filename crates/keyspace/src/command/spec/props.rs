@@ -108,6 +108,8 @@ bitflags! {
         const READS_DATASET = 1 << 48;
         /// It only deletes keys, so it is accepted while other writes are refused for lack of disk space.
         const FREES_DISK = 1 << 49;
+        /// It changes how the later commands of its connection run, and clients send those without waiting for its reply.
+        const SETS_UP = 1 << 50;
     }
 }
 

@@ -104,7 +104,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .since("6.2.0")
         .summary("Sets the connection back to how it began."),
     connection(CONNECTION, "select", 2, flags!(LOADING STALE FAST), Cost::REMOVAL, connection::select)
-        .props(props!(SETS_STATE))
+        .props(props!(SETS_STATE SETS_UP))
         .control(Control::Select)
         .summary("Chooses the database of the connection.")
         .arguments(&[arg("index", "integer")])
@@ -187,7 +187,7 @@ static CLIENT_SUBCOMMANDS: &[Command] = &[
             "Pauses the clients of this node. Keys still expire, because other nodes keep serving clients.",
         ),
     session(CLIENT, "client|reply", 3, flags!(NOSCRIPT LOADING STALE))
-        .props(props!(PINS))
+        .props(props!(PINS SETS_UP))
         .since("3.2.0")
         .summary("Says whether the connection wants replies.")
         .arguments(&[one_of(
@@ -209,7 +209,7 @@ static CLIENT_SUBCOMMANDS: &[Command] = &[
         .summary("Names the connection.")
         .arguments(&[arg("connection-name", "string")]),
     session(CLIENT, "client|tracking", -3, flags!(NOSCRIPT LOADING STALE))
-        .props(props!(NOT_IN_SNAPSHOT PINS))
+        .props(props!(NOT_IN_SNAPSHOT PINS SETS_UP))
         .control(Control::Tracking)
         .since("6.0.0")
         .summary("Has the client told when keys change whose values it keeps.")

@@ -78,7 +78,7 @@ pub(super) static COMMANDS: &[Command] = &[
             "The transaction takes effect atomically. An UNKNOWN error means that its outcome is not known.",
         ),
     session(TRANSACTIONS, "multi", 1, flags!(NOSCRIPT LOADING STALE FAST ALLOW_BUSY))
-        .props(props!(NOT_QUEUED))
+        .props(props!(NOT_QUEUED SETS_UP))
         .control(Control::Multi)
         .since("1.2.0")
         .summary("Begins a transaction."),
@@ -88,7 +88,7 @@ pub(super) static COMMANDS: &[Command] = &[
         .summary("Forgets the watched keys."),
     session(TRANSACTIONS, "watch", -2, flags!(NOSCRIPT LOADING STALE FAST ALLOW_BUSY))
         .keys(&[range(1, -1, 1, key_flags!(RO))])
-        .props(props!(NOT_QUEUED NOT_IN_SNAPSHOT))
+        .props(props!(NOT_QUEUED NOT_IN_SNAPSHOT SETS_UP))
         .control(Control::Watch)
         .since("2.2.0")
         .complexity("O(1) for each key")

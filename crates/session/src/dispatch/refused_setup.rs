@@ -1,0 +1,138 @@
+//! Keeps commands from running without the SELECT, MULTI or WATCH that a loading node has refused.
+//!
+//! Redis accepts these commands while it loads, so clients send further ones without checking their replies. This node cannot accept them,
+//! because it does not know the current users yet. Once it has caught up, a write would go to another database, or run outside its
+//! transaction. So the node closes the connection instead. The client then connects again, and repeats its setup.
+
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use quorate_inject::{Bug, is_injected};
+use quorate_keyspace::command::{self, Command, Control, Flags, Props};
+use quorate_resp::Decoder;
+
+use super::{Dispatch, State, parse_db, runs_while_loading};
+
+/// The most refusals that are remembered for a connection. Beyond them, it is closed.
+const REFUSALS_MAX: usize = 64;
+
+/// The commands with [`Props::SETS_UP`] that were refused for a temporary reason, and that the client has not repeated or ended.
+#[derive(Default)]
+pub(super) struct RefusedSetup(Vec<Setup>);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Setup {
+    name: &'static str,
+    control: Control,
+    /// A hash of the keys of WATCH, which adds to the earlier ones. Every other command replaces its earlier effect.
+    keys: u64,
+}
+
+impl Setup {
+    fn of(command: &'static Command, args: &[&[u8]]) -> Self {
+        let mut keys = DefaultHasher::new();
+        if command.control == Control::Watch {
+            args[1..].hash(&mut keys);
+        }
+        Self { name: command.name, control: command.control, keys: keys.finish() }
+    }
+}
+
+impl RefusedSetup {
+    #[inline]
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Forgets what the client no longer expects to be in effect after this command.
+    fn forget_ended_by(&mut self, command: &Command) {
+        match command.control {
+            Control::Exec | Control::Discard => {
+                self.0.retain(|setup| !matches!(setup.control, Control::Multi | Control::Watch));
+            }
+            // Within a transaction, UNWATCH is only queued.
+            Control::Unwatch if !self.has(Control::Multi) => {
+                self.0.retain(|setup| setup.control != Control::Watch)
+            }
+            Control::Reset => self.0.clear(),
+            _ => {}
+        }
+    }
+
+    fn has(&self, control: Control) -> bool {
+        self.0.iter().any(|setup| setup.control == control)
+    }
+
+    /// Whether a command would run differently if the refused ones had run. `is_in_multi` tells whether a transaction is open.
+    fn affects(&self, command: &Command, args: &[&[u8]], is_in_multi: bool) -> bool {
+        let has_only_watches = self.0.iter().all(|setup| setup.control == Control::Watch);
+        match command.control {
+            Control::Multi | Control::Discard | Control::Reset => false,
+            Control::Watch => self.has(Control::Select),
+            _ if is_in_multi => true,
+            // The client takes it for queued, and may discard it.
+            Control::Select => self.has(Control::Multi),
+            _ => !has_only_watches && !uses_no_data(command, args),
+        }
+    }
+}
+
+impl State {
+    /// Must be called with each command that is refused because the node or its keys are loading.
+    pub(super) fn note_refused(&mut self, command: &'static Command, args: &[&[u8]]) {
+        self.refused_setup.forget_ended_by(command);
+        if !command.has(Props::SETS_UP) || is_injected(Bug::RefusedSetupIgnored) {
+            return;
+        }
+
+        let (setup, refused) = (Setup::of(command, args), &mut self.refused_setup.0);
+        refused.retain(|earlier| *earlier != setup);
+        let changes_nothing = command.control == Control::Select
+            && parse_db(args[1], usize::MAX).is_ok_and(|db| db == self.connection.db.get());
+        if !changes_nothing {
+            refused.push(setup);
+        }
+        if refused.len() > REFUSALS_MAX {
+            self.connection.quit.set(true);
+        }
+    }
+
+    /// Discards the large request that is arriving, like [`Decoder::skip`]. It may be a WATCH of many keys.
+    pub(crate) fn skip_request(&mut self, decoder: &mut Decoder) -> bool {
+        let watch = decoder.incomplete_name().and_then(command::lookup);
+        if let Some(watch) = watch.filter(|command| command.control == Control::Watch && self.queue.is_none())
+        {
+            self.note_refused(watch, &[watch.name.as_bytes()]);
+        }
+        decoder.skip()
+    }
+
+    /// Closes the connection, without a reply, if a command that has passed all checks depends on a refused one.
+    #[cold]
+    pub(super) fn check_refused_setup(
+        &mut self,
+        command: &'static Command,
+        args: &[&[u8]],
+    ) -> Option<Dispatch> {
+        if !self.refused_setup.affects(command, args, self.queue.is_some()) {
+            let repeated = Setup::of(command, args);
+            self.refused_setup.0.retain(|setup| *setup != repeated);
+            self.refused_setup.forget_ended_by(command);
+            return None;
+        }
+
+        if !self.connection.in_flight.is_empty() {
+            return Some(Dispatch::WhenIdle);
+        }
+        self.connection.quit.set(true);
+        Some(Dispatch::Done)
+    }
+}
+
+/// Clients send such commands to set up a connection, and to wait until the node has caught up.
+fn uses_no_data(command: &Command, args: &[&[u8]]) -> bool {
+    runs_while_loading(command, args)
+        || command.flags.contains(Flags::NO_AUTH)
+        || command.has(Props::SETS_STATE)
+        || command.has(Props::SETS_UP)
+        || matches!(command.control, Control::Ping | Control::Unwatch | Control::ReadOnly(_))
+}
