@@ -14,6 +14,9 @@ use super::{Dispatch, State, parse_db, runs_while_loading};
 
 /// The most refusals that are remembered for a connection. Beyond them, it is closed.
 const REFUSALS_MAX: usize = 64;
+/// Every request that a node skips has more keys or bytes than this. Its keys are unknown, so any WATCH of such a size repeats it.
+const COMPARED_KEYS_MAX: usize = 1000;
+const COMPARED_BYTES_MAX: usize = 16 << 10;
 
 /// The commands with [`Props::SETS_UP`] that were refused for a temporary reason, and that the client has not repeated or ended.
 #[derive(Default)]
@@ -30,7 +33,11 @@ struct Setup {
 impl Setup {
     fn of(command: &'static Command, args: &[&[u8]]) -> Self {
         let mut keys = DefaultHasher::new();
-        if command.control == Control::Watch {
+        let is_compared = || {
+            args.len() <= COMPARED_KEYS_MAX
+                && args.iter().map(|arg| arg.len()).sum::<usize>() <= COMPARED_BYTES_MAX
+        };
+        if command.control == Control::Watch && is_compared() {
             args[1..].hash(&mut keys);
         }
         Self { name: command.name, control: command.control, keys: keys.finish() }
@@ -84,10 +91,11 @@ impl State {
             return;
         }
 
+        let changes_nothing = command.control == Control::Select
+            && !self.refused_setup.has(Control::Multi)
+            && parse_db(args[1], usize::MAX).is_ok_and(|db| db == self.connection.db.get());
         let (setup, refused) = (Setup::of(command, args), &mut self.refused_setup.0);
         refused.retain(|earlier| *earlier != setup);
-        let changes_nothing = command.control == Control::Select
-            && parse_db(args[1], usize::MAX).is_ok_and(|db| db == self.connection.db.get());
         if !changes_nothing {
             refused.push(setup);
         }
@@ -98,7 +106,9 @@ impl State {
 
     /// Discards the large request that is arriving, like [`Decoder::skip`]. It may be a WATCH of many keys.
     pub(crate) fn skip_request(&mut self, decoder: &mut Decoder) -> bool {
-        let watch = decoder.incomplete_name().and_then(command::lookup);
+        let watch = decoder
+            .incomplete_name()
+            .and_then(|name| command::lookup(self.node.renamed.line(&[name]).ok()?[0]));
         if let Some(watch) = watch.filter(|command| command.control == Control::Watch && self.queue.is_none())
         {
             self.note_refused(watch, &[watch.name.as_bytes()]);
@@ -113,9 +123,14 @@ impl State {
         command: &'static Command,
         args: &[&[u8]],
     ) -> Option<Dispatch> {
-        if !self.refused_setup.affects(command, args, self.queue.is_some()) {
-            let repeated = Setup::of(command, args);
-            self.refused_setup.0.retain(|setup| *setup != repeated);
+        let is_aborted = self.queue.as_ref().is_some_and(|queue| queue.broken);
+        if is_aborted || !self.refused_setup.affects(command, args, self.queue.is_some()) {
+            let fails =
+                command.control == Control::Select && parse_db(args[1], self.node.databases()).is_err();
+            if !is_aborted && !fails {
+                let repeated = Setup::of(command, args);
+                self.refused_setup.0.retain(|setup| *setup != repeated);
+            }
             self.refused_setup.forget_ended_by(command);
             return None;
         }
