@@ -38,7 +38,10 @@ impl Setup {
                 && args.iter().map(|arg| arg.len()).sum::<usize>() <= COMPARED_BYTES_MAX
         };
         if command.control == Control::Watch && is_compared() {
-            args[1..].hash(&mut keys);
+            // Key by key: a WATCH whose keys were discarded must equal its repetition, which is too large to compare.
+            for key in &args[1..] {
+                key.hash(&mut keys);
+            }
         }
         Self { name: command.name, control: command.control, keys: keys.finish() }
     }
