@@ -544,7 +544,7 @@ async fn run_cron(node: Rc<Node>) {
         clock::tick(Duration::from_secs(1)).await;
         let now = node.totals();
         node.shards.sample();
-        node.shards.progress(node.slots_to_move());
+        node.shards.progress(node.config.shards(), node.slots_to_move());
         node.cluster.set_process_warning("pinned keys", node.shards.warning());
         node.cluster.set_process_warning("join", separate_database_warning(&node));
         node.cluster.set_process_warning("restore", pending_keys_warning(&node));

@@ -29,6 +29,17 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// partitioned meanwhile.
 const ACL_SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// What this node has seen of a slot migration.
+#[derive(Clone, Copy)]
+struct MigrationProgress {
+    /// The number of shards to which the migration leads.
+    shards: usize,
+    since: Instant,
+    /// The slots that were left at `since`, and at the last check.
+    first: usize,
+    last: usize,
+}
+
 /// A node's replicas of all shards, and the slot map that routes keys to them.
 pub struct Shards {
     /// Element `n` lists the first `n + 1` replicas, so that borrowed slices stay valid when a shard is added.
@@ -51,8 +62,7 @@ pub struct Shards {
     evictable: RefCell<Vec<u64>>,
     /// Notified when a shard asks for those counts, which means that memory is over the limit.
     is_full: Notify,
-    /// During slot migration: its start time, the slots left at the start, and the slots left at the last check.
-    migration_progress: Cell<Option<(Instant, usize, usize)>>,
+    migration_progress: Cell<Option<MigrationProgress>>,
     pub(super) table: TableCache,
 }
 
@@ -360,11 +370,15 @@ impl Shards {
         }
     }
 
-    /// Records how many slots are left to migrate. Returns how many this node has seen migrate, and the estimated seconds remaining.
-    pub fn progress(&self, left: usize) -> (usize, Option<usize>) {
-        let same_plan = self.migration_progress.get().filter(|(_, _, last)| left <= *last && left > 0);
-        let (since, first, _) = same_plan.unwrap_or((Instant::now(), left, left));
-        self.migration_progress.set(Some((since, first, left)));
+    /// Records how many slots are left to migrate until there are `shards` shards. Returns how many this node has seen migrate, and the
+    /// estimated seconds remaining.
+    pub fn progress(&self, shards: usize, left: usize) -> (usize, Option<usize>) {
+        // One migration can end and the next one begin between two checks.
+        let is_same_plan = |seen: &MigrationProgress| seen.shards == shards && left <= seen.last && left > 0;
+        let same_plan = self.migration_progress.get().filter(is_same_plan);
+        let (since, first) = same_plan.map_or((Instant::now(), left), |seen| (seen.since, seen.first));
+        self.migration_progress.set(Some(MigrationProgress { shards, since, first, last: left }));
+
         let ms = (since.elapsed().as_millis() as usize * left).checked_div(first - left);
         (first - left, if left == 0 { Some(0) } else { ms.map(|ms| ms.div_ceil(1000)) })
     }

@@ -219,7 +219,7 @@ async fn status(node: &Node) -> Outcome {
         layout.plan.moves = Layout::of_logs(&node.gateway).plan.moves;
     }
     let left = node.slots_to_move();
-    let (moved, seconds) = node.shards.progress(left);
+    let (moved, seconds) = node.shards.progress(node.config.shards(), left);
     let history: Vec<_> =
         layout.plan.history.iter().map(|(ms, what)| format!("{} {what}", calendar::utc(*ms))).collect();
     Ok(Box::new(move |reply| {
