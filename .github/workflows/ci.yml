@@ -23,7 +23,7 @@ jobs:
           components: rustfmt, clippy
       - uses: actions/setup-node@v4
         with:
-          node-version: 20
+          node-version: 26
       # tests/install-tools uses it to fetch newer Redis versions, Valkey, SeaweedFS, Helm, cargo-deny and actionlint.
       - uses: mamba-org/setup-micromamba@v2
         with:

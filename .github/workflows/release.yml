@@ -34,7 +34,7 @@ jobs:
     needs: version
     runs-on: ubuntu-24.04
     # A binary that is linked against the runner's newer glibc would not start on Debian 12.
-    container: rust:1.95-bookworm
+    container: rust:1.100-bookworm
     timeout-minutes: 120
     steps:
       - run: apt-get update && apt-get install --yes --no-install-recommends dpkg-dev python3-venv
@@ -44,7 +44,7 @@ jobs:
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/setup-node@v4
         with:
-          node-version: 20
+          node-version: 26
       - run: make dist
       - uses: actions/upload-artifact@v4
         with:
@@ -66,7 +66,7 @@ jobs:
           components: rustfmt, clippy
       - uses: actions/setup-node@v4
         with:
-          node-version: 20
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none

@@ -1,5 +1,5 @@
 # docker build -f deploy/container/Dockerfile --build-arg QUORATE_COMMIT="$(git rev-parse --short=10 HEAD)" -t "quorate:$(deploy/version)" .
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 # Profile-guided optimization needs these.
 RUN apt-get update && apt-get install -y --no-install-recommends python3 && rustup component add llvm-tools
 WORKDIR /source

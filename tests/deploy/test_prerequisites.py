@@ -6,7 +6,7 @@ import subprocess
 import pytest
 from cluster import REPOSITORY
 
-VERSIONS = {"rustc": "rustc 1.100.0-nightly (0 2027-01-01)", "python3": "Python 3.11.2", "node": "v22.0.0"}
+VERSIONS = {"rustc": "rustc 1.100.0-nightly (0 2027-01-01)", "python3": "Python 3.11.2", "node": "v26.0.0"}
 OTHERS = ["cargo", "cc", "c++", "npm", "openssl", "git", "apt-get", "redis-cli"]
 
 
@@ -38,7 +38,7 @@ def test_a_cluster_starts_without_a_client(tmp_path):
         ("demo", {"cc": None}, ["build-essential"]),
         ("build", {"cc": None}, ["build-essential"]),
         ("dist", {"python3": None}, ["Python 3"]),
-        ("test", {"python3": "Python 3.9.2", "node": "v20.3.1"}, ["Python 3.11", "Node 20.4"]),
+        ("test", {"python3": "Python 3.9.2", "node": "v24.3.1"}, ["Python 3.11", "Node.js 26"]),
         ("test-extended", {"python3": None, "npm": None}, ["Python 3.11", "npm"]),
     ],
 )

@@ -81,6 +81,7 @@ class Claim {
         return this.#recording.transaction;
     }
 
+    /** @returns {AbortSignal} */
     get signal() {
         return (this.#abort ??= new AbortController()).signal;
     }

@@ -49,7 +49,10 @@ class Lock {
         }
     }
 
-    /** Aborted if the lock is lost, or could not be renewed in time. Use it to stop early. Only the token protects writes. */
+    /**
+     * Aborted if the lock is lost, or could not be renewed in time. Use it to stop early. Only the token protects writes.
+     * @returns {AbortSignal}
+     */
     get signal() {
         return this.#lost.signal;
     }

@@ -42,7 +42,7 @@ impl Recipients {
             }
         }
         let fingerprint = hex::encode(&digest.finalize()[..8]);
-        let fingerprint = Some(fingerprint).filter(|_| !recipients.is_empty());
+        let fingerprint = (!recipients.is_empty()).then_some(fingerprint);
         Ok(Self(recipients, fingerprint))
     }
 

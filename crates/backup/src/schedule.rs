@@ -233,7 +233,7 @@ impl Schedule {
             let shipped = announcer.shipped(replicas, own);
             for (replica, index) in replicas.iter().zip(retention.advance(Instant::now(), applied, &shipped))
             {
-                replica.retain_log_after(Some(index).filter(|_| is_enabled));
+                replica.retain_log_after(is_enabled.then_some(index));
             }
             clock::tick(STATUS_INTERVAL).await;
         }

@@ -191,8 +191,9 @@ fn explain(error: io::Error) -> io::Error {
 
 fn parse_snapshot_info(reply: &Value) -> Option<SnapshotInfo> {
     let fields = reply.as_array()?;
-    let field =
-        |name: &str| fields.chunks_exact(2).find(|pair| pair[0].as_str() == Some(name)).map(|pair| &pair[1]);
+    let field = |name: &str| {
+        fields.as_chunks::<2>().0.iter().find(|pair| pair[0].as_str() == Some(name)).map(|pair| &pair[1])
+    };
     let number = |name| u64::try_from(field(name)?.as_int()?).ok();
     Some(SnapshotInfo {
         cluster: field("cluster")?.as_str()?.to_owned(),

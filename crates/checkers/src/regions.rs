@@ -127,7 +127,7 @@ fn numbers<const N: usize>(values: &[Value]) -> Option<[u64; N]> {
 }
 
 pub(crate) fn field<'a>(row: &'a Value, name: &str) -> Option<&'a Value> {
-    row.as_array()?.chunks_exact(2).find(|pair| pair[0].as_str() == Some(name)).map(|pair| &pair[1])
+    row.as_array()?.as_chunks::<2>().0.iter().find(|pair| pair[0].as_str() == Some(name)).map(|pair| &pair[1])
 }
 
 impl RegionHistory {

@@ -334,7 +334,9 @@ impl<'a> Fields<'a> {
             }
             other => other
                 .as_array()?
-                .chunks_exact(2)
+                .as_chunks::<2>()
+                .0
+                .iter()
                 .find(|pair| pair[0].as_str() == Some(name))
                 .map(|pair| &pair[1]),
         }

@@ -484,14 +484,14 @@ impl Config {
         }
         // As in Redis, all names are checked before any value.
         let mut found = Vec::with_capacity(args.len() / 2);
-        for pair in args.chunks_exact(2) {
+        for pair in args.as_chunks::<2>().0 {
             let at = self.find_changeable(pair[0].as_ref(), pair[1].as_ref())?;
             if found.contains(&at) {
                 return Err(set_failed(at, "duplicate parameter"));
             }
             found.push(at);
         }
-        let values = args.chunks_exact(2).map(|pair| pair[1].as_ref());
+        let values = args.as_chunks::<2>().0.iter().map(|pair| pair[1].as_ref());
         found.into_iter().zip(values).map(|(at, value)| Ok((at, self.parse_for_set(at, value)?))).collect()
     }
 

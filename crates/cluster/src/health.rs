@@ -271,7 +271,7 @@ impl Cluster {
         let take = |left: u64| {
             left.checked_sub(if is_injected(Bug::DeletionsFillDisks) { left.min(1) } else { bytes })
         };
-        self.health().deletion_allowance.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
+        self.health().deletion_allowance.try_update(Ordering::Relaxed, Ordering::Relaxed, take).is_ok()
     }
 
     /// The reason for [`Cluster::is_out_of_space`]. Clients get this text in the error reply.

@@ -34,7 +34,7 @@ use crate::upgrade::Upgrade;
 /// How often the leader checks whether the voters need to change.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Once per this many checks, the leader compares the members' timing parameters and checks for an upgrade.
-const POLLS_PER_TIMING_CHECK: u32 = 20;
+const POLLS_PER_TIMING_CHECK: u64 = 20;
 /// A learner at most this many entries behind counts as caught up. It gets the rest while the change commits.
 pub(crate) const CAUGHT_UP_ENTRIES: u64 = 200;
 
@@ -191,7 +191,7 @@ impl Cluster {
         let mut reported = BTreeMap::new();
         let mut reported_error = String::new();
         let mut due = quorate_env::Instant::now();
-        for tick in 1u32.. {
+        for tick in 1..=u64::MAX {
             clock::tick(POLL_INTERVAL).await;
             let why = self.inner.adjust_voters().await.err().unwrap_or_default();
             if !why.is_empty() && why != reported_error {

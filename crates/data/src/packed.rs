@@ -100,7 +100,7 @@ impl Packed {
 
     /// Whether the strings at indexes 0, `step`, 2 × `step`, ... are distinct.
     pub fn all_distinct(&self, step: usize) -> bool {
-        let mut strings: SmallVec<[&[u8]; 64]> = self.iter().step_by(step).collect();
+        let mut strings: SmallVec<&[u8], 64> = self.iter().step_by(step).collect();
         strings.sort_unstable();
         strings.is_sorted_by(|a, b| a < b)
     }

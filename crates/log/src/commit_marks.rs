@@ -72,7 +72,7 @@ pub fn stored_commits(disk: &dyn Disk, dir: &Path) -> io::Result<BTreeMap<ShardI
     }
     let bytes = read_full(disk, &path, MARKS_AT, len.min(2 * SHARDS_MAX * MARK_BYTES))?;
     // A shorter list leaves older marks behind it, so the first mark of a shard counts.
-    Ok(bytes.chunks_exact(MARK_BYTES).rev().filter_map(decode).collect())
+    Ok(bytes.as_chunks::<MARK_BYTES>().0.iter().rev().filter_map(|mark| decode(mark)).collect())
 }
 
 /// Gives the recovered shards their stored commit indexes.

@@ -223,7 +223,8 @@ impl StartMark {
         if bytes.len() != count.checked_mul(SHARD_STATE_BYTES)? {
             return None;
         }
-        let shards = bytes.chunks_exact(SHARD_STATE_BYTES).map(decode_shard_state).collect();
+        let shards =
+            bytes.as_chunks::<SHARD_STATE_BYTES>().0.iter().map(|state| decode_shard_state(state)).collect();
         Some(StartMark { previous, lsn, shards })
     }
 }

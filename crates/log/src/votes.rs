@@ -185,8 +185,8 @@ impl Votes {
 
 /// The number of slots in the contents of the file whose copies are both intact.
 pub(crate) fn intact_slots(file: &[u8]) -> usize {
-    let is_intact = |slot: &&[u8]| slot.chunks(PAGE_BYTES).all(|page| decode(page).is_some());
-    file.chunks_exact(SLOT_BYTES as usize).filter(is_intact).count()
+    let is_intact = |slot: &[u8]| slot.chunks(PAGE_BYTES).all(|page| decode(page).is_some());
+    file.as_chunks::<{ SLOT_BYTES as usize }>().0.iter().filter(|slot| is_intact(*slot)).count()
 }
 
 fn sequence(vote: &Option<(ShardId, u64, Bytes)>) -> Option<u64> {

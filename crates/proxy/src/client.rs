@@ -133,7 +133,7 @@ impl Client {
             let request =
                 self.decoder.next().map_err(|error| self.protocol_error = Some(format!("ERR {error}")));
             let Ok(Some(request)) = request else { break };
-            let args: SmallVec<[&[u8]; 8]> = request.iter().collect();
+            let args: SmallVec<&[u8], 8> = request.iter().collect();
             let kind = Kind::of(&args);
             if kind.stands_alone() {
                 self.next

@@ -145,7 +145,7 @@ fn try_call(stack: &Stack, running: Running<'_>) -> Option<()> {
         return None;
     }
     let mut numbers = Vec::new();
-    let mut words = SmallVec::<[&[u8]; 16]>::new();
+    let mut words = SmallVec::<&[u8], 16>::new();
     for index in 1..=stack.arguments {
         match stack.string(index) {
             Some(word) => words.push(word),

@@ -139,7 +139,7 @@ fn call<'v>(
     shared: &SharedState,
     limit: MemoryLimit,
 ) -> mlua::Result<Value> {
-    let mut words: SmallVec<[Word<'_>; 5]> = SmallVec::new();
+    let mut words: SmallVec<Word<'_>, 5> = SmallVec::new();
     let refused = loop {
         match args.next().map(|value| (value, Word::of(value, shared))) {
             Some((_, Some(word))) => words.push(word),
@@ -176,7 +176,7 @@ fn execute_command(
         Some(Unfinished::Panic(panic)) => std::panic::resume_unwind(panic),
         None => {}
     }
-    let words: SmallVec<[&[u8]; 8]> = words.iter().map(Word::bytes).collect();
+    let words: SmallVec<&[u8], 8> = words.iter().map(Word::bytes).collect();
     shared.charge(steps_of_call(&words))?;
 
     // A loop of few instructions can produce much garbage between two calls of the hook.
@@ -305,9 +305,9 @@ fn set_repl(_: &Lua, args: MultiValue) -> mlua::Result<()> {
 
 /// `redis.acl_check_cmd`: whether the script's user may execute the given command. The internal reply is 1 or 0.
 fn acl_check_cmd(args: &MultiValue, shared: &SharedState) -> mlua::Result<bool> {
-    let words: Option<SmallVec<[Word<'_>; 8]>> = args.iter().map(|value| Word::of(value, shared)).collect();
+    let words: Option<SmallVec<Word<'_>, 8>> = args.iter().map(|value| Word::of(value, shared)).collect();
     let words = words.ok_or_else(|| CallError::raise(BAD_WORD.to_owned()))?;
-    let words: SmallVec<[&[u8]; 8]> = words.iter().map(Word::bytes).collect();
+    let words: SmallVec<&[u8], 8> = words.iter().map(Word::bytes).collect();
     if words.is_empty() {
         return Err(CallError::raise(NO_WORDS.to_owned()));
     }

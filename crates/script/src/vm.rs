@@ -229,7 +229,7 @@ impl<'a> Words<'a> {
     }
 
     /// The keys and arguments as `&str`, if there are few and all are valid UTF-8.
-    fn texts(&self) -> Option<SmallVec<[&'a str; TEXTS_MAX]>> {
+    fn texts(&self) -> Option<SmallVec<&'a str, TEXTS_MAX>> {
         let mut texts = SmallVec::new();
         if self.len() > TEXTS_MAX {
             return None;

@@ -37,7 +37,7 @@ pub(crate) struct Refusal {
 #[derive(Default)]
 pub(crate) struct Admitted<'a> {
     /// The values of each field of the definition.
-    pub(crate) fields: SmallVec<[Values<'a>; 8]>,
+    pub(crate) fields: SmallVec<Values<'a>, 8>,
     /// An upper bound on the size of its distinct words, if its texts are so long that their length gives no useful one.
     pub(crate) word_bytes: Option<usize>,
 }

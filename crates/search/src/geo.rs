@@ -85,7 +85,8 @@ impl Circle {
         let height = (self.meters.max(0.0) / EARTH_RADIUS_METERS).to_degrees() + MARGIN_DEGREES;
         let (south, north) = (band(latitude - height), band(latitude + height));
         if latitude.abs() + height >= 90.0 {
-            return vec![code(south, -180.0)..=code(north, 180.0)];
+            let all_longitudes = code(south, -180.0)..=code(north, 180.0);
+            return vec![all_longitudes];
         }
         let sine = libm::sin(height.to_radians()) / libm::cos(latitude.to_radians());
         let width = libm::asin(sine.min(1.0)).to_degrees();

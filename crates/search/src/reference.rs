@@ -41,7 +41,7 @@ pub fn select(schema: &Schema, records: &[Rc<Record>], selection: &Selection) ->
         found.sort_by_key(|document| document.record.key());
     }
     let mut hits = Vec::from_iter(found.into_iter().map(|document| {
-        let mut distances = SmallVec::<[_; 1]>::from_elem(None, query.distance_names.len());
+        let mut distances: SmallVec<_, 1> = smallvec::from_elem(None, query.distance_names.len());
         document.measure_ranges(&query.condition, &mut distances);
         if let Some(knn) = &query.knn {
             document.measure(&knn.distance, f64::INFINITY, &mut distances);

@@ -12,7 +12,7 @@ use quorate_data::number::parse_f64;
 use quorate_data::types::json::{Document, Kind, Node, Path, Steps};
 use quorate_data::value::Value;
 use rust_stemmers::Stemmer;
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::budget::DOCUMENT_UNITS;
@@ -52,7 +52,7 @@ pub(crate) fn is_limit(error: &CommandError) -> bool {
         .any(|limit| error.text().starts_with(limit.text()))
 }
 
-type Few<T> = SmallVec<[T; 1]>;
+type Few<T> = SmallVec<T, 1>;
 
 /// The values of one field of a document.
 #[derive(Debug, PartialEq)]
@@ -354,7 +354,7 @@ impl Schema {
                 let Some(bytes) = hash.get(&self.rules, identifier) else { return Ok(None) };
                 size.add(bytes.len())?;
                 self.add_units(bytes.len() / 4);
-                return Ok(Some(smallvec![Scalar::Bytes(bytes)]));
+                return Ok(Some(SmallVec::from([Scalar::Bytes(bytes)])));
             }
             Value::Json(document) => self.find(identifier, document, size)?,
             _ => return Ok(None),

@@ -121,7 +121,13 @@ fn wait_for_reply(addr: &str, args: &[&str], wanted: &Value) {
 
 /// A field of a QUORATE reply, which is a flat list of names and values.
 fn field<'a>(reply: &'a Value, name: &str) -> Option<&'a Value> {
-    reply.as_array()?.chunks_exact(2).find(|pair| pair[0].as_str() == Some(name)).map(|pair| &pair[1])
+    reply
+        .as_array()?
+        .as_chunks::<2>()
+        .0
+        .iter()
+        .find(|pair| pair[0].as_str() == Some(name))
+        .map(|pair| &pair[1])
 }
 
 fn eventually<T>(what: &str, mut probe: impl FnMut() -> Option<T>) -> T {

@@ -369,7 +369,7 @@ async fn dispatch_buffered(
             }
         };
         state.set_more_input(arrived > request.wire_bytes());
-        let args: SmallVec<[&[u8]; 8]> = request.iter().collect();
+        let args: SmallVec<&[u8], 8> = request.iter().collect();
         match dispatch_command(stream, state, &args, request.wire_bytes()).await? {
             Dispatched::Done => {}
             Dispatched::Paused => return Ok(Progress::Paused(args.iter().map(|a| a.to_vec()).collect())),

@@ -82,7 +82,7 @@ impl Timeline {
     pub(crate) fn record(&mut self, what: &str, numbers: [u64; 3], bytes: &[u8]) {
         let parts = [self.digest, self.now, xxh3_64(what.as_bytes()), numbers[0], numbers[1], numbers[2]];
         let mut header = [0; 48];
-        for (field, part) in header.chunks_exact_mut(8).zip(parts) {
+        for (field, part) in header.as_chunks_mut::<8>().0.iter_mut().zip(parts) {
             field.copy_from_slice(&part.to_le_bytes());
         }
         self.digest = xxh3_64_with_seed(bytes, xxh3_64(&header));

@@ -313,7 +313,7 @@ impl Pending<'_> {
         self.is_split |= self.open.count > 0;
         self.complete.append(&mut self.open);
         let commands = std::mem::replace(&mut self.complete, Commands::in_db(self.db));
-        self.follower.commit(&commands, Some(&self.end).filter(|_| !self.is_split))
+        self.follower.commit(&commands, (!self.is_split).then_some(&self.end))
     }
 
     fn wipe(&mut self, only_db: Option<u64>, only_slot: Option<u64>) -> anyhow::Result<()> {

@@ -18,7 +18,10 @@ declare class Lock {
      * @param {import("ioredis").Redis} db @param {string} name @param {LockOptions} [options]
      */
     static acquire(db: import("ioredis").Redis, name: string, { ttl, timeout, ...unknown }?: LockOptions): Promise<Lock>;
-    /** Aborted if the lock is lost, or could not be renewed in time. Use it to stop early. Only the token protects writes. */
+    /**
+     * Aborted if the lock is lost, or could not be renewed in time. Use it to stop early. Only the token protects writes.
+     * @returns {AbortSignal}
+     */
     get signal(): AbortSignal;
     /**
      * Runs the commands that `build` adds if the lock is still held, and returns their replies. Otherwise it changes nothing and throws LockLost.

@@ -10,12 +10,12 @@ pub(crate) const HIDDEN: &str = "(hidden)";
 /// A longer name is truncated and followed by its hash.
 const NAME_BYTES_MAX: usize = 1024;
 
-/// The text between the quotes of a label. Different names get different labels.
+/// The value of a label, to which `prometheus-client` adds the escapes of the exposition format. Different names get different labels.
 ///
 /// Ordinary text keeps its value. Any other name gets a value that contains `\x`: the name with its backslashes doubled and its
 /// unprintable bytes as `\xNN`.
 pub(crate) fn label(name: &[u8]) -> String {
-    let value = match std::str::from_utf8(name) {
+    match std::str::from_utf8(name) {
         _ if name.len() > NAME_BYTES_MAX => {
             format!(
                 "{}\\x...{}",
@@ -26,9 +26,7 @@ pub(crate) fn label(name: &[u8]) -> String {
         Ok(HIDDEN) => HIDDEN.replace('(', "\\x28"),
         Ok(text) if !text.contains("\\x") && !text.contains(is_unprintable) => text.to_owned(),
         _ => with_hex_escapes(name),
-    };
-    // The exposition format's own escapes, which `prometheus-client` leaves to its caller.
-    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+    }
 }
 
 /// Whether the exposition format cannot carry the character, or a parser may take it for the end of a line.
@@ -62,8 +60,8 @@ mod tests {
     #[test]
     fn text_keeps_its_value() {
         assert_eq!(label("mail:Ж".as_bytes()), "mail:Ж");
-        assert_eq!(label(b"a\"b\\c\nd"), r#"a\"b\\c\nd"#);
-        assert_eq!(label(b"a\xff\r"), r"a\\xff\\x0d");
+        assert_eq!(label(b"a\"b\\c\nd"), "a\"b\\c\nd");
+        assert_eq!(label(b"a\xff\r"), r"a\xff\x0d");
     }
 
     #[test]

@@ -42,7 +42,7 @@ impl OutputLimits {
             return Err("Wrong number of arguments in buffer limit configuration.".into());
         }
         let mut updated = *self;
-        for class in words.chunks_exact(4) {
+        for class in words.as_chunks::<4>().0 {
             let limit = updated
                 .class(class[0])
                 .ok_or("Invalid client class specified in buffer limit configuration.")?;

@@ -125,8 +125,8 @@ impl Inner {
 
     /// Claims the record for the takeover with this term. From then on the other region cannot renew its lease.
     pub(super) async fn claim_at_arbiter(&self, term: u64, is_automatic: bool) -> Result<(), String> {
-        let lag_max = Some(self.regions.config.region_loss_max())
-            .filter(|_| is_automatic && !is_injected(Bug::TakeoverIgnoresLag));
+        let lag_max = (is_automatic && !is_injected(Bug::TakeoverIgnoresLag))
+            .then_some(self.regions.config.region_loss_max());
         let args = [
             term.to_string(),
             lag_max.map(|lag| lag.as_millis().to_string()).unwrap_or_default(),

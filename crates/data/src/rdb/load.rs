@@ -125,7 +125,7 @@ pub(super) fn listpack_elements(bytes: &[u8]) -> Option<Vec<Element<'_>>> {
 }
 
 /// The texts of the elements, if there are few enough that a second pass over them is cheap.
-fn few_texts<'a>(elements: &[Element<'a>]) -> Option<SmallVec<[Text<'a>; 16]>> {
+fn few_texts<'a>(elements: &[Element<'a>]) -> Option<SmallVec<Text<'a>, 16>> {
     const FEW: usize = 1024;
     (elements.len() <= FEW).then(|| elements.iter().map(|element| element.text()).collect())
 }
@@ -259,7 +259,7 @@ fn sorted_set_of(elements: &[Element<'_>], rules: &EncodingRules) -> Option<Sort
 
 fn finish_sorted_set(all: Vec<ScoredMember>, rules: &EncodingRules) -> Option<SortedSet> {
     let all_distinct = {
-        let mut members: SmallVec<[_; 16]> = all.iter().map(|scored| scored.member.as_bytes()).collect();
+        let mut members: SmallVec<_, 16> = all.iter().map(|scored| scored.member.as_bytes()).collect();
         members.sort_unstable();
         members.is_sorted_by(|a, b| a < b)
     };

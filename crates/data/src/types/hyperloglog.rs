@@ -180,7 +180,9 @@ impl Union {
     fn to_dense(&self) -> Vec<u8> {
         let mut bytes = vec![0; DENSE_LEN];
         bytes[..HEADER_LEN].copy_from_slice(&header(DENSE));
-        for (registers, packed) in self.0.chunks_exact(4).zip(bytes[HEADER_LEN..].chunks_exact_mut(3)) {
+        for (registers, packed) in
+            self.0.as_chunks::<4>().0.iter().zip(bytes[HEADER_LEN..].as_chunks_mut::<3>().0)
+        {
             let word = registers.iter().rev().fold(0, |word, &value| word << 6 | u32::from(value));
             packed.copy_from_slice(&word.to_le_bytes()[..3]);
         }

@@ -233,7 +233,7 @@ impl Keyspace {
             is_rejecting: false,
             growth: Growth::default(),
         };
-        let mut group: SmallVec<[Element<'_>; GROUP]> = SmallVec::new();
+        let mut group: SmallVec<Element<'_>, GROUP> = SmallVec::new();
         let mut serial = if workers.is_some() { 0 } else { usize::MAX };
         while applied.outcome == Outcome::Applied {
             if let (0, Some(workers)) = (serial, workers) {
@@ -741,7 +741,7 @@ impl Keyspace {
         let meta = &self.meta;
         let words = [meta.index, meta.term, meta.time_ms, meta.version, keys as u64, effects, replies];
         let mut bytes = [0; 7 * 8];
-        for (place, word) in bytes.chunks_exact_mut(8).zip(words) {
+        for (place, word) in bytes.as_chunks_mut::<8>().0.iter_mut().zip(words) {
             place.copy_from_slice(&word.to_le_bytes());
         }
         self.meta.digest = xxh3_64_with_seed(&bytes, xxh3_64_with_seed(payload, meta.digest));

@@ -42,7 +42,7 @@ pub const SEMANTICS: u16 = level::NEWEST;
 pub const HEADER_LEN: usize = 55;
 
 /// The arguments of a command, borrowed from the entry.
-pub type Args<'a> = SmallVec<[&'a [u8]; 8]>;
+pub type Args<'a> = SmallVec<&'a [u8], 8>;
 
 /// The header of a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -531,7 +531,7 @@ impl<'a> BatchReader<'a> {
     pub(crate) fn next_elements(
         &mut self,
         most: usize,
-        out: &mut SmallVec<[Element<'a>; GROUP]>,
+        out: &mut SmallVec<Element<'a>, GROUP>,
     ) -> Result<bool, BatchError> {
         for _ in 0..most {
             if let [ELEMENT_COMMAND, rest @ ..] = self.rest {
@@ -626,7 +626,7 @@ impl<'a> BatchReader<'a> {
         if count == 0 {
             return Err(BatchError::Damaged);
         }
-        if count > args.inline_size() {
+        if count > Args::inline_size() {
             args.reserve_exact(count);
         }
         for _ in 0..count {

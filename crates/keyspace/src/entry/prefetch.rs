@@ -19,7 +19,7 @@ pub type KeyName<'a> = (usize, &'a [u8]);
 impl Keyspace {
     /// Loads the values of these keys into the CPU cache. Missing keys and databases are skipped.
     pub fn prefetch<'a>(&self, keys: impl Iterator<Item = KeyName<'a>>) {
-        let places: SmallVec<[_; GROUP]> = self
+        let places: SmallVec<_, GROUP> = self
             .worth_prefetching(keys)
             .map(|(db, key)| (&self.databases[db].table, self.hash(key)))
             .collect();
@@ -30,10 +30,10 @@ impl Keyspace {
 
     /// The same for keys that may be about to be created. For a missing key, it loads the memory that the insertion will change.
     pub(crate) fn prefetch_for_insert<'a>(&self, keys: impl Iterator<Item = KeyName<'a>>) {
-        let hashes: SmallVec<[_; GROUP]> =
+        let hashes: SmallVec<_, GROUP> =
             self.worth_prefetching(keys).map(|(db, key)| (&self.databases[db], self.hash(key))).collect();
-        let places: SmallVec<[_; GROUP]> = hashes.iter().map(|(db, hash)| (&db.table, *hash)).collect();
-        let mut new: SmallVec<[_; GROUP]> = SmallVec::new();
+        let places: SmallVec<_, GROUP> = hashes.iter().map(|(db, hash)| (&db.table, *hash)).collect();
+        let mut new: SmallVec<_, GROUP> = SmallVec::new();
         table::touch(&places, |n| new.push(hashes[n]));
         new.iter().for_each(|(db, hash)| db.table.prefetch_insert(*hash));
         black_box(new.iter().fold(0, |sum, (db, hash)| sum ^ db.watch_versions.last(*hash)));
@@ -89,7 +89,7 @@ impl Keyspace {
         if self.access_set.is_some() {
             return hashes;
         }
-        let (mut places, mut last) = (SmallVec::<[_; GROUP]>::new(), None::<(KeyName<'_>, u64)>);
+        let (mut places, mut last) = (SmallVec::<_, GROUP>::new(), None::<(KeyName<'_>, u64)>);
         for (element, known) in elements.iter().zip(&mut hashes) {
             let Element::Command { db, args, .. } = element else { continue };
             let (Some(database), Some(key)) = (self.databases.get(*db), args.get(first_key(args))) else {

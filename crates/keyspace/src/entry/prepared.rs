@@ -49,7 +49,7 @@ impl Keyspace {
             let Ok((_, mut reader)) = BatchReader::new(&prepared.payload) else { continue };
             self.begin_prepared(reader.clone());
             let header = Header { seed: Random::for_command(seed, tid.node, tid.n), ..Header::default() };
-            let (mut group, mut n) = (SmallVec::<[Element<'_>; GROUP]>::new(), 0);
+            let (mut group, mut n) = (SmallVec::<Element<'_>, GROUP>::new(), 0);
             while reader.next_elements(GROUP, &mut group).is_ok() && !group.is_empty() {
                 for (element, hash) in group.iter().zip(self.prefetch_elements(&group)) {
                     self.begin_request();

@@ -50,8 +50,8 @@ impl<'a> JsonLine<'a> {
     pub(crate) fn paths(self) -> Args<'a> {
         match (self.write, self.args) {
             (JsonWrite::SetMany, args) => args[2..].iter().step_by(3).copied().collect(),
-            (JsonWrite::AppendText, [_, _, _]) | (_, [_, _]) => Args::from_slice(&[b"$"]),
-            (_, args) => Args::from_slice(&args[2..3]),
+            (JsonWrite::AppendText, [_, _, _]) | (_, [_, _]) => Args::from([&b"$"[..]]),
+            (_, args) => Args::from([args[2]]),
         }
     }
 

@@ -225,9 +225,8 @@ impl Keyspace {
                     (from_bytes(take_bytes(&mut body)?)?, Reader::default());
                 reader.push(body, &self.settings.rules, self.databases())?;
                 // This region's writes must be later than those of the copy (R162).
-                let regions = Some(reader.finish(self.level())?)
-                    .filter(|_| self.meta.time_ms > time_ms)
-                    .ok_or(DecodeError)?;
+                let regions = reader.finish(self.level())?;
+                let regions = (self.meta.time_ms > time_ms).then_some(regions).ok_or(DecodeError)?;
                 self.start_as_region(regions, source);
             }
             _ => return Err(DecodeError),

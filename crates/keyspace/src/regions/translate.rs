@@ -138,7 +138,7 @@ pub(super) struct Cause<'a> {
 
 /// The effects on one key.
 pub(super) struct KeyEffects<'a> {
-    list: &'a mut SmallVec<[SmallBytes; 1]>,
+    list: &'a mut SmallVec<SmallBytes, 1>,
     scratch: &'a mut Vec<u8>,
     rules: &'a EncodingRules,
     /// The key's expiry time after the command.
@@ -260,7 +260,7 @@ impl<'a> Cause<'a> {
         moved: &[Vec<u8>],
         rules: &EncodingRules,
         scratch: &mut Vec<u8>,
-        list: &mut SmallVec<[SmallBytes; 1]>,
+        list: &mut SmallVec<SmallBytes, 1>,
     ) {
         let old_expiry_ms = key.expiry_ms.filter(|ms| !is_past(*ms, time_ms));
         let new = new.filter(|record| !is_past(record.expire_at_ms(), time_ms));

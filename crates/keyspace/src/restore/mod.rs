@@ -413,7 +413,8 @@ pub(crate) fn take_library(mut body: &[u8]) -> Result<(String, Library)> {
     while !body.is_empty() {
         let function = take_text(&mut body)?;
         let [described] = take_array(&mut body)?;
-        let description = Some(take_text(&mut body)?).filter(|_| described == 1);
+        let text = take_text(&mut body)?;
+        let description = (described == 1).then_some(text);
         let mut flags = Vec::new();
         for _ in 0..take_varint(&mut body)? {
             flags.push(take_text(&mut body)?);
@@ -481,7 +482,8 @@ fn take_once(meta: &mut Meta, mut body: &[u8]) -> Result<()> {
         return Ok(());
     };
     let [user, hash, has_reply] = [(); 3].map(|()| take_varint(&mut body));
-    let reply = Some(take_bytes(&mut body)?.into()).filter(|_| matches!(has_reply, Ok(1)));
+    let reply = take_bytes(&mut body)?;
+    let reply = matches!(has_reply, Ok(1)).then(|| reply.into());
     meta.sessions.record(session, n, OnceResult { user: user?, hash: hash?, reply });
     if body.is_empty() { Ok(()) } else { Err(RestoreError::Damaged) }
 }

@@ -20,7 +20,7 @@ use quorate_data::types::stream::{RequestedId, Stream};
 use quorate_data::value::Value;
 use quorate_data::varint::{put_bytes, put_varint, take_bytes, take_varint};
 use quorate_inject::{Bug, is_injected};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::events::NotifyFlags;
 use super::keyspace::{Expiry, Keyspace, Meta};
@@ -52,7 +52,7 @@ pub(crate) const ORIGIN_BACKLOG_FULL: CommandError =
 type DbKey = (usize, Box<[u8]>);
 type DbKeyRef<'a> = (usize, &'a [u8]);
 
-type Words<'a> = SmallVec<[Cow<'a, [u8]>; 8]>;
+type Words<'a> = SmallVec<Cow<'a, [u8]>, 8>;
 
 /// The name of the field with a captured value, and that value.
 type NamedValue = (&'static str, Vec<u8>);
@@ -504,7 +504,7 @@ impl Keyspace {
             let Some(words) = record else { continue };
             // A dump is built in a growing buffer, and its value is copied for the record.
             self.budget.note_temporary(2 * words.iter().map(|word| word.len() as u64).sum::<u64>());
-            let words: SmallVec<[&[u8]; 8]> = words.iter().map(|word| &**word).collect();
+            let words: SmallVec<&[u8], 8> = words.iter().map(|word| &**word).collect();
             match &change.key {
                 Some(of_key) if is_workspace => self.put_captured_change(capture, of_key, &words),
                 None if is_workspace => {}
@@ -552,7 +552,7 @@ impl Keyspace {
                 None => b"-".to_vec(),
                 Some(_) => return None,
             };
-            return Some(smallvec![name.into(), text.into()]);
+            return Some(SmallVec::from([name.into(), text.into()]));
         };
         // The same command or script may have given a removed key a new value since.
         let has_value = values && !(is_level_7 && REMOVALS.contains(&change.event));

@@ -451,7 +451,7 @@ impl Keyspace {
     /// Frees the keys with this expiry time and hash. There is nearly always exactly one.
     fn reclaim_one(&mut self, db: usize, expiry_ms: u64, hash: u64) {
         let same = self.databases[db].same_hash(hash).filter(|record| record.expire_at_ms() == expiry_ms);
-        let keys: smallvec::SmallVec<[Key; 1]> = same.map(|record| record.key.clone()).collect();
+        let keys: smallvec::SmallVec<Key, 1> = same.map(|record| record.key.clone()).collect();
         assert!(!keys.is_empty(), "every entry of the expiry index belongs to a key");
         for key in keys {
             let record = self.expiring(KeyId { hash, db, key: key.as_bytes() }, |keyspace| {

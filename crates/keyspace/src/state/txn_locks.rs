@@ -52,7 +52,7 @@ impl TxnId {
     #[must_use]
     pub fn to_bytes(self) -> [u8; 24] {
         let mut out = [0; 24];
-        for (place, word) in out.chunks_exact_mut(8).zip([self.node, self.start, self.n]) {
+        for (place, word) in out.as_chunks_mut::<8>().0.iter_mut().zip([self.node, self.start, self.n]) {
             place.copy_from_slice(&word.to_le_bytes());
         }
         out

@@ -303,7 +303,7 @@ fn forms(command: &'static Command, create: &str, most: usize) -> Vec<Line> {
     let starts = starts(create);
     let of_key = |server: &Replica| {
         let (items, order) = contents(server, 0);
-        let last_id = Some(order).filter(|_| command.group == Family::Stream);
+        let last_id = (command.group == Family::Stream).then_some(order);
         (Vec::from_iter(items.into_iter().filter(|(item, _)| item.starts_with("0 KEY"))), last_id)
     };
     let unchanged = starts.each_ref().map(|start| of_key(&server_after(&Vec::from_iter(start)).0));

@@ -66,7 +66,7 @@ pub(crate) fn decode_entry(record: quorate_log::Entry) -> io::Result<Entry> {
 
 /// Encodes a value with postcard. Not for the hot path.
 pub(crate) fn encode<T: serde::Serialize>(value: &T) -> Bytes {
-    postcard::to_stdvec(value).expect("encoding to memory cannot fail").into()
+    postcard::to_vec(value).expect("encoding to memory cannot fail").into()
 }
 
 /// Decodes the output of [`encode`]. The input is untrusted.

@@ -42,7 +42,7 @@ struct Ends {
     waiting: Waiting,
 }
 
-type Waiting = SmallVec<[(u64, Waker); 2]>;
+type Waiting = SmallVec<(u64, Waker), 2>;
 
 impl<T> Shared<T> {
     #[inline]

@@ -31,7 +31,7 @@ pub(crate) fn encode_append<W: tokio::io::AsyncWrite + Unpin>(out: &mut MessageW
         return out.push(&[&header]);
     }
 
-    let records: SmallVec<[_; FEW]> = request.entries.iter().map(encode_entry).collect();
+    let records: SmallVec<_, FEW> = request.entries.iter().map(encode_entry).collect();
     let mut head = Vec::with_capacity(HEADER_BYTES + records.len() * ENTRY_HEADER_BYTES);
     head.extend_from_slice(&header);
     for record in &records {
@@ -41,7 +41,7 @@ pub(crate) fn encode_append<W: tokio::io::AsyncWrite + Unpin>(out: &mut MessageW
         let payloads = records.into_iter().map(|r| r.payload);
         return out.push_shared(std::iter::once(head.into()).chain(payloads).collect());
     }
-    let mut parts = SmallVec::<[&[u8]; 1 + FEW]>::with_capacity(1 + records.len());
+    let mut parts = SmallVec::<&[u8], { 1 + FEW }>::with_capacity(1 + records.len());
     parts.push(&head);
     parts.extend(records.iter().map(|r| r.payload.as_ref()));
     out.push(&parts);
@@ -55,7 +55,7 @@ pub(crate) fn decode_append(mut message: Bytes) -> io::Result<Append> {
     let prev_log_id = get_log_id(m)?;
     let leader_commit = get_log_id(m)?;
     let count = get_u32(m)? as usize;
-    let mut heads = SmallVec::<[_; FEW]>::new();
+    let mut heads = SmallVec::<_, FEW>::new();
     for _ in 0..count {
         heads.push((get_u64(m)?, get_u64(m)?, get_u8(m)?, get_u32(m)? as usize));
     }
@@ -68,13 +68,11 @@ pub(crate) fn decode_append(mut message: Bytes) -> io::Result<Append> {
 }
 
 /// Encodes the response to a request, without an allocation.
-pub(crate) fn encode_append_reply(
-    result: &StreamAppendResult<TypeConfig>,
-) -> SmallVec<[u8; REPLY_BYTES_MAX]> {
+pub(crate) fn encode_append_reply(result: &StreamAppendResult<TypeConfig>) -> SmallVec<u8, REPLY_BYTES_MAX> {
     let mut buffer = [0; REPLY_BYTES_MAX];
     let reply = postcard::to_slice(&result.to_form(), &mut buffer).expect("every response fits");
     let len = reply.len();
-    SmallVec::from_buf_and_len(buffer, len)
+    SmallVec::inline_with_length(buffer, len)
 }
 
 /// Decodes the response to a request.

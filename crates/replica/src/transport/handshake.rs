@@ -92,7 +92,7 @@ impl From<io::Error> for HandshakeError {
 /// Generates a nonce.
 pub(crate) fn nonce(random: &dyn Random) -> Nonce {
     let mut nonce = Nonce::default();
-    for part in nonce.chunks_exact_mut(8) {
+    for part in nonce.as_chunks_mut::<8>().0 {
         part.copy_from_slice(&random.next_u64().to_le_bytes());
     }
     nonce

@@ -6,7 +6,7 @@ use quorate_keyspace::batch::BatchBuilder;
 use smallvec::SmallVec;
 
 /// The arguments of a command.
-pub type Args<'a> = SmallVec<[&'a [u8]; 8]>;
+pub type Args<'a> = SmallVec<&'a [u8], 8>;
 
 /// Appends a command.
 pub(crate) fn put(out: &mut Vec<u8>, db: usize, args: &[&[u8]]) {
@@ -234,7 +234,7 @@ mod tests {
             assert!(buffer.len() <= BUFFER_BYTES || buffer.len() == buffer.capacity());
         }
         for (n, text) in texts.iter().enumerate() {
-            assert_eq!(lines.take(), (n, Args::from_slice(&[b"set", text, b""])));
+            assert_eq!(lines.take(), (n, Args::from([&b"set"[..], text, b""])));
         }
     }
 }

@@ -136,7 +136,7 @@ fn pack(lua: &Lua, args: &MultiValue, shared: &SharedState) -> mlua::Result<mlua
     let mut n = 1;
     while let Some((item, padding)) = format.next(out.len())? {
         out.resize(out.len() + padding, 0);
-        let value = args.get(n).or(Some(&Value::Nil).filter(|_| n == args.len()));
+        let value = args.get(n).or((n == args.len()).then_some(&Value::Nil));
         n += usize::from(!matches!(item, Item::Padding));
         match item {
             Item::Int { bytes, .. } => {

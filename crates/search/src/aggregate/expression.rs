@@ -49,7 +49,7 @@ impl Expression {
     }
 
     pub(super) async fn evaluate(&self, row: &Row, reader: &Reader<'_>) -> Result<Datum> {
-        let (mut stack, mut bytes) = (SmallVec::<[Datum; 4]>::new(), 0);
+        let (mut stack, mut bytes) = (SmallVec::<Datum, 4>::new(), 0);
         for operation in &self.0 {
             let value = match operation {
                 Operation::Constant(value) => value.clone(),

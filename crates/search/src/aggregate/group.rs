@@ -12,7 +12,7 @@ use crate::results::datum::Datum;
 use crate::results::reader::{Reader, Row};
 use crate::{ROWS_MAX, Result};
 
-type Key = SmallVec<[Datum; 1]>;
+type Key = SmallVec<Datum, 1>;
 
 pub(super) struct Group {
     properties: Vec<Source>,

@@ -21,7 +21,7 @@ pub(super) struct Criteria(pub(super) Vec<(Source, Direction)>);
 
 /// The values of a row for some [`Criteria`].
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Rank(SmallVec<[Directed; 1]>);
+pub(super) struct Rank(SmallVec<Directed, 1>);
 
 /// Null is always `Ascending`, which makes it last in both directions.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]

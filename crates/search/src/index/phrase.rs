@@ -14,7 +14,7 @@ use super::words::WordPostings;
 use crate::query::Phrase;
 
 /// The parts of a phrase that a word matches, in ascending order.
-type Parts = SmallVec<[usize; 2]>;
+type Parts = SmallVec<usize, 2>;
 /// The distinct words of a phrase, by their field and their text.
 type Vocabulary<'a> = BTreeMap<(usize, &'a [u8]), (WordPostings<'a>, Parts)>;
 

@@ -194,5 +194,5 @@ pub struct Hit {
     /// Its score.
     pub score: f64,
     /// One for each of [`Query::distance_names`]. It is `None` if the document has no vector within the radius.
-    pub distances: SmallVec<[Option<f64>; 1]>,
+    pub distances: SmallVec<Option<f64>, 1>,
 }

@@ -48,7 +48,7 @@ impl From<Hit> for Row {
 enum Found<'r> {
     Bytes(&'r [u8]),
     /// At least one match of a JSON path.
-    Nodes(SmallVec<[Node<'r>; 1]>),
+    Nodes(SmallVec<Node<'r>, 1>),
     Datum(Datum),
 }
 

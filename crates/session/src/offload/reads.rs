@@ -99,10 +99,10 @@ pub(super) fn execute(
     let Buffers { input, run, rules, output, .. } = buffers;
     let (begun, now_ms) = (Instant::now().as_nanos(), permit.now_ms.unwrap_or(keyspace.time_ms()));
     let meter = ReadMeter { last_ns: begun.into(), finished: None.into(), lookups: (0, 0).into() };
-    let (mut times, mut lookups, mut bytes) = (SmallVec::<[_; 64]>::new(), (0, 0), 0);
+    let (mut times, mut lookups, mut bytes) = (SmallVec::<_, 64>::new(), (0, 0), 0);
     let mut rest = requests(&input.unparsed().unwrap_or_default()[..run.bytes]);
     let stop = 'step: loop {
-        let group: SmallVec<[_; GROUP]> = rest.by_ref().take(GROUP).collect();
+        let group: SmallVec<_, GROUP> = rest.by_ref().take(GROUP).collect();
         if group.is_empty() {
             break Stop::Done;
         }

@@ -87,7 +87,7 @@ impl Subscriptions {
 }
 
 /// The subscribers of one name, ordered by client ID, so that messages reach the oldest client first. Most names have one.
-type SubscriberList = SmallVec<[(u64, Weak<Connection>); 1]>;
+type SubscriberList = SmallVec<(u64, Weak<Connection>), 1>;
 
 /// The names of one kind that a disconnected client had subscribed to.
 type Orphaned = (u64, SubscriptionKind, BTreeSet<Arc<[u8]>>);

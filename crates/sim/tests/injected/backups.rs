@@ -11,7 +11,7 @@ fn begin(lab: &mut Lab, n: usize) -> Option<i64> {
     let mut client = lab.c.connect(n);
     let offer = lab.c.call(&mut client, &[b"QUORATE", b"BACKUP", b"BEGIN"], 20 * SECOND).expect("it answers");
     let fields = offer.as_array()?;
-    fields.chunks_exact(2).find(|pair| pair[0].as_str() == Some("index"))?[1].as_int()
+    fields.as_chunks::<2>().0.iter().find(|pair| pair[0].as_str() == Some("index"))?[1].as_int()
 }
 
 /// A follower is cut off, and clients write elsewhere. It is asked for a backup, and again when it is back.

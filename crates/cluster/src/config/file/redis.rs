@@ -87,7 +87,7 @@ impl Reader<'_> {
             ("include", [pattern]) => return self.include(pattern),
             (USER, [_, ..]) => self.user(values),
             ("aclfile", [path]) => {
-                let new = Some((path.clone(), self.position.clone())).filter(|_| !path.is_empty());
+                let new = (!path.is_empty()).then_some((path.clone(), self.position.clone()));
                 let old = std::mem::replace(&mut self.state.aclfile, new);
                 if let Some((old, _)) = old.filter(|(old, _)| old != path) {
                     self.note(&format!("aclfile replaces the earlier aclfile {old}, which is not read"));

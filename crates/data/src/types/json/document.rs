@@ -91,7 +91,7 @@ fn splice_packed(value: &[u8], location: &[u32], range: Range<usize>, new: &[u8]
     let item_at = |container: usize, position| {
         container + HEADER_BYTES + offset(&value[container + HEADER_BYTES..], position)
     };
-    let mut containers = smallvec::SmallVec::<[usize; 8]>::from_slice(&[0]);
+    let mut containers = smallvec::SmallVec::<usize, 8>::from([0]);
     for (depth, position) in location.iter().enumerate() {
         containers.push(item_at(containers[depth], *position as usize));
     }

@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use quorate_inject::{Bug, is_injected};
-use smallvec::{SmallVec, smallvec};
+use smallvec::SmallVec;
 
 use super::changes::ChangeLog;
 use super::encoding::{self, Encoder, HEADER_BYTES, encode};
@@ -151,9 +151,11 @@ impl Editor {
         path: &Path<'_>,
         write: &Write,
         steps: &mut Steps,
-    ) -> Result<SmallVec<[Written; 1]>> {
-        let mut locations =
-            self.document.as_ref().map_or(Ok(smallvec![]), |document| path.locate(document.root(), steps))?;
+    ) -> Result<SmallVec<Written, 1>> {
+        let mut locations = self
+            .document
+            .as_ref()
+            .map_or(Ok(SmallVec::new()), |document| path.locate(document.root(), steps))?;
         match write {
             Write::Set(_, Condition::Missing) if !locations.is_empty() => locations.clear(),
             Write::Set(_, Condition::Exists) | Write::Delete => {}
@@ -166,7 +168,7 @@ impl Editor {
         if self.log.is_some() && !locations.is_empty() {
             self.selection.by_filter |= path.has_filter();
         }
-        let mut order: SmallVec<[usize; 1]> = (0..locations.len()).collect();
+        let mut order: SmallVec<usize, 1> = (0..locations.len()).collect();
         order.sort_by_key(|at| &locations[*at]);
         let replaces_descendants = matches!(write, Write::Set(..) | Write::Delete | Write::Clear);
         order.dedup_by(|later, kept| {
@@ -177,7 +179,7 @@ impl Editor {
         if !is_injected(Bug::JsonMatchesChangedInOrder) {
             order.reverse();
         }
-        let mut results: SmallVec<[Option<Written>; 1]> = smallvec![None; locations.len()];
+        let mut results: SmallVec<Option<Written>, 1> = smallvec::from_elem(None, locations.len());
         for at in order {
             results[at] = Some(self.write_at(&locations[at], write, steps)?);
         }

@@ -129,7 +129,7 @@ pub(super) fn encode(value: Kind<'_>) -> Vec<u8> {
 pub(super) struct Encoder {
     pub(super) bytes: Vec<u8>,
     /// The offsets of the arrays and objects that are open.
-    open: SmallVec<[usize; 8]>,
+    open: SmallVec<usize, 8>,
 }
 
 impl Encoder {
@@ -177,10 +177,11 @@ impl Encoder {
 
 /// Rules out repeated names in a small object, without an allocation.
 fn may_have_duplicates(body: &[u8]) -> bool {
-    let mut hashes = SmallVec::<[u32; 64]>::new();
+    const NAMES_MAX: usize = 64;
+    let mut hashes = SmallVec::<u32, NAMES_MAX>::new();
     values(body).step_by(2).any(|name| {
         let hash = name.iter().fold(0_u32, |hash, byte| hash.rotate_left(7) ^ u32::from(*byte));
-        let is_suspect = hashes.len() == hashes.inline_size() || hashes.contains(&hash);
+        let is_suspect = hashes.len() == NAMES_MAX || hashes.contains(&hash);
         hashes.push(hash);
         is_suspect
     })

@@ -17,10 +17,10 @@ pub(super) struct Small(Packed);
 impl Small {
     /// Packs members that are in rank order.
     pub(super) fn of(all: &[ScoredMember]) -> Self {
-        let scores: SmallVec<[_; 16]> = all.iter().map(|scored| packed_score(scored.score)).collect();
+        let scores: SmallVec<_, 16> = all.iter().map(|scored| packed_score(scored.score)).collect();
         let pairs =
             all.iter().zip(&scores).flat_map(|(scored, score)| [scored.member.as_bytes(), score.as_bytes()]);
-        Self(Packed::of(&pairs.collect::<SmallVec<[_; 32]>>()))
+        Self(Packed::of(&pairs.collect::<SmallVec<_, 32>>()))
     }
 
     pub(super) fn len(&self) -> usize {

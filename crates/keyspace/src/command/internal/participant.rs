@@ -20,7 +20,7 @@ pub struct Step<'a> {
     /// The seed of its random numbers.
     pub seed: u64,
     /// Name and arguments.
-    pub args: SmallVec<[&'a [u8]; 8]>,
+    pub args: SmallVec<&'a [u8], 8>,
 }
 
 /// Appends a step.

@@ -158,7 +158,7 @@ struct Request<'a> {
     command: &'static Command,
     args: &'a [&'a [u8]],
     level: &'static Behaviour,
-    keys: Option<SmallVec<[(usize, KeyFlags); 4]>>,
+    keys: Option<SmallVec<(usize, KeyFlags), 4>>,
 }
 
 impl Acl {
@@ -306,7 +306,7 @@ impl Selector {
 
 /// The indexes and flags of the keys of a command line. Keys that cannot be found in a malformed line are skipped: the command rejects that
 /// line itself.
-fn keys_of(command: &Command, args: &[&[u8]], level: &'static Behaviour) -> SmallVec<[(usize, KeyFlags); 4]> {
+fn keys_of(command: &Command, args: &[&[u8]], level: &'static Behaviour) -> SmallVec<(usize, KeyFlags), 4> {
     let by_arguments = flags_by_arguments(command, args, level);
     let mut found = SmallVec::new();
     for (index, spec) in

@@ -206,7 +206,7 @@ impl<'a> Reply<'a> {
     pub(crate) fn start_hash(&mut self, hash: u64, level: &Behaviour) {
         self.hashes_error_codes = level.hashes_error_codes;
         self.bytes_left = level.bounds_replies.then_some(BYTES_MAX);
-        self.hash = Some(hash).filter(|_| !self.is_unhashed);
+        self.hash = (!self.is_unhashed).then_some(hash);
     }
 
     /// Saves the time of hashing a reply that is part of no digest, such as one in a read view.

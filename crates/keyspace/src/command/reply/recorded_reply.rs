@@ -81,7 +81,7 @@ impl RecordedReply {
         reply.raw(&self.bytes);
         let Some(meter) = reply.meter() else { return };
         let Calls { calls, bytes, words, .. } = &self.calls;
-        let line_of = |line: &Range<usize>| -> SmallVec<[&[u8]; 8]> {
+        let line_of = |line: &Range<usize>| -> SmallVec<&[u8], 8> {
             words[line.clone()].iter().map(|word| &bytes[word.clone()]).collect()
         };
         for call in calls {

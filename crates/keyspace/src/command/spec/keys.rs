@@ -6,7 +6,7 @@ use quorate_data::level::Behaviour;
 use super::KeyFlags;
 
 /// The indexes of keys among the arguments.
-pub type KeyPositions = smallvec::SmallVec<[usize; 4]>;
+pub type KeyPositions = smallvec::SmallVec<usize, 4>;
 
 /// A key specification: where some keys of a command are, and how it accesses them.
 #[derive(Clone, Copy, Debug)]

@@ -147,7 +147,7 @@ pub(crate) fn hdel(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     if hash.is_some_and(|hash| fields.iter().any(|field| hash.get(&rules, field).is_some()))
         && let Some(hash) = ctx.modify_hash(key)?
     {
-        let gone: SmallVec<[&[u8]; 8]> =
+        let gone: SmallVec<&[u8], 8> =
             fields.iter().copied().filter(|field| hash.remove(&rules, field)).collect();
         removed = gone.len();
         ctx.notify_members(NotifyFlags::HASH, "hdel", key, gone.into_iter());

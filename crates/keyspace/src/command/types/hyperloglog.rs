@@ -24,7 +24,7 @@ fn bytes_of(string: &Str) -> Result<&[u8], CommandError> {
 /// `PFADD key [element ...]`
 pub(crate) fn pfadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {
     let (key, len_max) = (ctx.arg(1), ctx.rules().hll_sparse_bytes_max);
-    let places: SmallVec<[RegisterUpdate; 8]> =
+    let places: SmallVec<RegisterUpdate, 8> =
         ctx.args.get(2..).unwrap_or_default().iter().map(|element| RegisterUpdate::of(element)).collect();
     let Some(string) = ctx.get_string(key)? else {
         let mut bytes = hyperloglog::new();

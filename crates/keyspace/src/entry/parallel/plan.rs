@@ -15,7 +15,7 @@ use crate::state::keyspace::Keyspace;
 const KEYS_MAX: usize = 256;
 
 /// The database, hash and name of each key of an element.
-type Keys<'a> = SmallVec<[(usize, u64, &'a [u8]); 4]>;
+type Keys<'a> = SmallVec<(usize, u64, &'a [u8]), 4>;
 
 /// An element of a run.
 pub(super) struct Planned<'a> {

@@ -83,7 +83,7 @@ impl From<DecodeError> for ChangesetError {
 
 /// Serializes a value of this module's kind.
 pub(crate) fn to_bytes(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("postcard encodes these types")
+    postcard::to_vec(value).expect("postcard encodes these types")
 }
 
 /// The inverse of [`to_bytes`].

@@ -169,7 +169,7 @@ pub(crate) struct Effect {
 }
 
 /// The arguments of an effect.
-pub(crate) type Args<'a> = SmallVec<[&'a [u8]; 4]>;
+pub(crate) type Args<'a> = SmallVec<&'a [u8], 4>;
 
 /// Encodes an effect. `scratch` saves an allocation.
 pub(crate) fn encode(scratch: &mut Vec<u8>, code: u8, expiry_ms: u64, args: &[&[u8]]) -> SmallBytes {

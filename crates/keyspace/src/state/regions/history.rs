@@ -130,7 +130,7 @@ pub(crate) struct KeyHistory {
     /// The value after the folded effects. It is kept although it has expired since (R166).
     pub(crate) base: Option<Stored>,
     /// In timestamp order, unless the lag is [`Lag::Replay`] or this is a rebuild.
-    pub(crate) effects: SmallVec<[Effect; 1]>,
+    pub(crate) effects: SmallVec<Effect, 1>,
     pub(crate) marks: Option<Box<Marks>>,
     /// When the value that clients see last expired, wholly or in part.
     pub(crate) expired_ms: u64,

@@ -292,7 +292,7 @@ fn was_object(values: [Option<&Value>; 2], path: &[u8]) -> bool {
 }
 
 /// The marks of the write that has set a path as a part of an ancestor, unless the path was replaced since.
-fn writers_above<'a>(marks: &'a Marks, path: &[u8]) -> SmallVec<[&'a Mark; 2]> {
+fn writers_above<'a>(marks: &'a Marks, path: &[u8]) -> SmallVec<&'a Mark, 2> {
     if path.is_empty()
         || marks.of_member(path).iter().any(|mark| mark.created_in != 0 || replaces(mark.last.op()))
     {

@@ -46,7 +46,7 @@ pub(crate) struct Recorder {
     /// A key may occur more than once. The first occurrence has its old state.
     pub(crate) touched: Vec<Touched>,
     /// Effects that may still be rolled back.
-    pub(crate) staged: Vec<(Touched, SmallVec<[SmallBytes; 1]>)>,
+    pub(crate) staged: Vec<(Touched, SmallVec<SmallBytes, 1>)>,
     /// The keys of `staged` that were added under an undo log. Only the first effect on a key needs its old value.
     pub(crate) staged_keys: BTreeSet<DbKey>,
     /// The effects of the running command follow from its arguments.

@@ -243,7 +243,7 @@ fn replay_archive(
     };
     let backups = archive.backups(precedes);
     // The latest state of a selected base backup needs no log.
-    let logs = Some(archive).filter(|_| !archive.is_single_backup() || moment != RecoveryTarget::Newest);
+    let logs = (!archive.is_single_backup() || moment != RecoveryTarget::Newest).then_some(archive);
     let (mut why_not, mut unreadable) = (String::new(), None);
     for name in &backups {
         let (files, file) = (archive.clone(), name.clone());

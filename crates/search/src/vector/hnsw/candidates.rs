@@ -105,7 +105,7 @@ impl Hnsw {
     async fn collect(&self, label: Label, into: &mut RoaringBitmap, budget: &Budget) {
         let mut from = 0;
         loop {
-            let ids: SmallVec<[u32; BATCH_IDS]> =
+            let ids: SmallVec<u32, BATCH_IDS> =
                 lock(&self.members).documents(label, from).take(BATCH_IDS).collect();
             into.extend(&ids);
             budget.spend(2 * (DOCUMENT_UNITS + ids.len())).await;

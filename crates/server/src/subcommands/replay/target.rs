@@ -160,7 +160,7 @@ impl Target {
                     return self.apply(second);
                 }
                 (Outcome::Refused(why), _) => {
-                    return Err(refusal(Some(last).filter(|_| batch.len() == 1), &why));
+                    return Err(refusal((batch.len() == 1).then_some(last), &why));
                 }
             }
         };

@@ -96,7 +96,7 @@ pub(super) fn audit(search: String, by_script: bool) -> Vec<String> {
 }
 
 fn field<'a>(fields: &'a Value, name: &str) -> Option<&'a str> {
-    fields.as_array()?.chunks_exact(2).find(|pair| pair[0].as_str() == Some(name))?[1].as_str()
+    fields.as_array()?.as_chunks::<2>().0.iter().find(|pair| pair[0].as_str() == Some(name))?[1].as_str()
 }
 
 /// The document with these names and values, unless there are none.

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::error::CommandError;
 
-type Nodes<'d> = SmallVec<[Node<'d>; 1]>;
+type Nodes<'d> = SmallVec<Node<'d>, 1>;
 
 impl Path<'_> {
     /// The matches, in the order of the selectors and of the document.
@@ -23,7 +23,7 @@ impl Path<'_> {
         &self,
         root: Node<'_>,
         steps: &mut Steps,
-    ) -> Result<SmallVec<[Location; 1]>> {
+    ) -> Result<SmallVec<Location, 1>> {
         locate(&self.segments, root, steps)
     }
 
@@ -58,7 +58,7 @@ fn find<'d>(
     outcome.map(|()| nodes)
 }
 
-fn locate(segments: &[Segment<'_>], root: Node<'_>, steps: &mut Steps) -> Result<SmallVec<[Location; 1]>> {
+fn locate(segments: &[Segment<'_>], root: Node<'_>, steps: &mut Steps) -> Result<SmallVec<Location, 1>> {
     let mut locations = SmallVec::new();
     let found = |_, location: &Location| {
         locations.push(location.clone());

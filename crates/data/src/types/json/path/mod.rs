@@ -17,7 +17,7 @@ use super::Document;
 use crate::level::Behaviour;
 
 /// The positions of the items that lead from the root to a value.
-pub(super) type Location = SmallVec<[u32; 4]>;
+pub(super) type Location = SmallVec<u32, 4>;
 
 /// The rules for paths that have changed with the cluster version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,7 +44,7 @@ pub struct Path<'a> {
 struct Segment<'a> {
     /// `..`: the selectors also apply to all descendants.
     is_recursive: bool,
-    selectors: SmallVec<[Selector<'a>; 1]>,
+    selectors: SmallVec<Selector<'a>, 1>,
 }
 
 pub(super) enum Selector<'a> {

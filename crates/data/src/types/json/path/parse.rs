@@ -12,7 +12,7 @@
 
 use std::borrow::Cow;
 
-use smallvec::smallvec;
+use smallvec::SmallVec;
 
 use super::super::{Document, Kind, Result};
 use super::{Comparison, Dialect, Filter, Operand, Path, Pattern, Segment, Selector, Start, Steps, escapes};
@@ -126,7 +126,7 @@ impl<'a> Parser<'a, '_> {
                 self.require("]")?;
                 selectors
             } else if has_dot {
-                smallvec![self.bare_name()?]
+                SmallVec::from([self.bare_name()?])
             } else {
                 return Ok(segments);
             };

@@ -92,7 +92,7 @@ impl Shape {
     }
 
     /// The cells that cover the shape, in the order in which Redis scans them.
-    pub(super) fn cells(&self, center: Point) -> SmallVec<[Cell; 9]> {
+    pub(super) fn cells(&self, center: Point) -> SmallVec<Cell, 9> {
         let bounds = self.bounds(center);
         let mut step = estimate_step(self.reach(), center.latitude);
         let mut cell = Cell::around(center, step);
@@ -109,7 +109,7 @@ impl Shape {
                     || (east < 0 && area.longitude_min < bounds.west)
                     || (east > 0 && area.longitude_max > bounds.east))
         };
-        let mut cells: SmallVec<[Cell; 9]> = SmallVec::new();
+        let mut cells: SmallVec<Cell, 9> = SmallVec::new();
         // The index of the last cell added. Redis skips the duplicate check while it is 0.
         let mut last = 0;
         for (i, (east, north)) in NEIGHBOURS.into_iter().enumerate() {

@@ -18,7 +18,7 @@ use crate::command::server::introspect;
 /// The limit for each option of `JSON.GET`, which repeats it for every value.
 const WHITESPACE_BYTES_MAX: usize = 64;
 
-type Matches<'d> = SmallVec<[Node<'d>; 1]>;
+type Matches<'d> = SmallVec<Node<'d>, 1>;
 
 /// The matches of a path; only the first one if `is_legacy`.
 fn find<'d>(
@@ -47,7 +47,7 @@ fn put_text(out: &mut TextWriter<'_>, matches: &[Node<'_>], is_legacy: bool) -> 
 /// `JSON.GET key [INDENT text] [NEWLINE text] [SPACE text] [path ...]`
 pub(crate) fn get(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>, steps: &mut Steps) -> Outcome {
     let (format, texts) = parse_get(&ctx.args[2..])?;
-    let paths: SmallVec<[_; 1]> = texts
+    let paths: SmallVec<_, 1> = texts
         .iter()
         .map(|text| Path::parse_within(text, Dialect::of(ctx.keyspace.level()), steps))
         .collect::<Outcome<_>>()?;
@@ -56,7 +56,7 @@ pub(crate) fn get(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>, steps: &mut Steps) -
         return Ok(());
     };
     let is_legacy = paths.iter().all(Path::is_legacy);
-    let found: SmallVec<[_; 1]> =
+    let found: SmallVec<_, 1> =
         paths.iter().map(|path| find(document, path, is_legacy, steps)).collect::<Outcome<_>>()?;
     let bytes = found.iter().map(|matches| bytes_of(matches)).sum();
     steps.charge_bytes(bytes)?;
@@ -76,7 +76,7 @@ pub(crate) fn get(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>, steps: &mut Steps) -
     Ok(())
 }
 
-type PathTexts<'a> = SmallVec<[&'a [u8]; 1]>;
+type PathTexts<'a> = SmallVec<&'a [u8], 1>;
 
 fn parse_get<'a>(args: &[&'a [u8]]) -> Outcome<(Format<'a>, PathTexts<'a>)> {
     let (mut format, mut paths, mut args) = (Format::default(), PathTexts::new(), args.iter().copied());

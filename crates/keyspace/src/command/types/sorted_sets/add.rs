@@ -147,7 +147,7 @@ pub(crate) fn add(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>, args: &[&[u8]],
         return Err(CommandError::SYNTAX);
     }
     options.check(pairs.len())?;
-    let scores: Option<SmallVec<[f64; 4]>> = pairs.iter().map(|[score, _]| parse_f64(score)).collect();
+    let scores: Option<SmallVec<f64, 4>> = pairs.iter().map(|[score, _]| parse_f64(score)).collect();
     let scores = scores.ok_or(CommandError::NOT_A_FLOAT)?;
     let all = || pairs.iter().zip(&scores).map(|([_, member], score)| (*member, *score));
 

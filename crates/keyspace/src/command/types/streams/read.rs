@@ -59,7 +59,7 @@ pub(crate) struct ReadArgs<'a> {
     /// The streams.
     pub(crate) keys: &'a [&'a [u8]],
     /// The start position in each stream.
-    pub(crate) from: SmallVec<[From; 2]>,
+    pub(crate) from: SmallVec<From, 2>,
     /// The maximum number of entries per stream.
     count: usize,
     budget: Budget,

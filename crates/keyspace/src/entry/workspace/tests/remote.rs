@@ -24,7 +24,7 @@ pub(super) struct Network {
 
 impl Network {
     fn carry<T: Serialize + DeserializeOwned>(&mut self, message: &T) -> T {
-        let bytes = postcard::to_stdvec(message).expect("it can be encoded");
+        let bytes = postcard::to_vec(message).expect("it can be encoded");
         self.bytes += bytes.len();
         postcard::from_bytes(&bytes).expect("it was just encoded")
     }

@@ -128,7 +128,7 @@ impl MemberMarks {
     pub(super) fn take(&mut self, name: &[u8], is_taken: impl Fn(&Mark) -> bool) -> Group {
         let positions = self.of(name).filter(|(_, mark)| is_taken(mark)).map(|(at, _)| at);
         let mut taken = Group::new();
-        for at in smallvec::SmallVec::<[_; 4]>::from_iter(positions) {
+        for at in smallvec::SmallVec::<_, 4>::from_iter(positions) {
             let (name, mark) = self.marks.remove(at - taken.len()).expect("it was just found");
             self.bytes -= bytes_of(&name, &mark);
             if let Some(index) = self.expiry_index(mark.until_ms) {

@@ -102,7 +102,7 @@ fn name_of(first: u64, end: u64) -> SmallBytes {
     SmallBytes::new([first.to_be_bytes(), end.to_be_bytes()].as_flattened())
 }
 
-type Group = SmallVec<[Mark; 1]>;
+type Group = SmallVec<Mark, 1>;
 
 /// The marks of one key.
 #[derive(Clone, Debug, Default)]
@@ -234,7 +234,7 @@ impl Marks {
         self.whole.iter().filter(|mark| !mark.is_removal() && !is_ttl(mark.last.op()))
     }
 
-    pub(crate) fn of_member(&self, member: &[u8]) -> SmallVec<[&Mark; 2]> {
+    pub(crate) fn of_member(&self, member: &[u8]) -> SmallVec<&Mark, 2> {
         self.members.iter().flat_map(|members| members.of(member)).map(|(_, mark)| mark).collect()
     }
 
