@@ -126,6 +126,14 @@ def test_client_certificates(make_cluster, tmp_path):
         assert access(port, context=presenting(own)) == (401, False)
 
 
+def test_each_histogram_ends_with_the_infinite_bucket(make_cluster):
+    node = make_cluster().start(1).nodes[0]
+    node.call("SET", "k", "v")
+    page = get(node.port, "/metrics")[1]
+    for name in ("quorate_write_seconds", "quorate_read_seconds"):
+        assert re.findall(rf'^{name}_bucket\{{le="(.*)"\}}', page, re.MULTILINE)[-1] == "+Inf"
+
+
 def test_user_text_stays_text(make_cluster, tmp_path):
     node = make_cluster(["enable-debug-command=yes"]).start(1).nodes[0]
     texts = ['a"b', "a\\b", "two\nlines", "Ж", "", 'x"} 1\nquorate_ready 0']

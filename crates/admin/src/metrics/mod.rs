@@ -268,7 +268,7 @@ impl EncodeMetric for BucketedHistogram<'_> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         let Self(histogram, bounds) = self;
         let bounds_ns: Vec<u64> = bounds.iter().map(|us| us * 1000).collect();
-        let ends = bounds.iter().map(|us| *us as f64 / 1e6).chain([f64::MAX]);
+        let ends = bounds.iter().map(|us| *us as f64 / 1e6).chain([f64::INFINITY]);
         let buckets: Vec<(f64, u64)> = ends.zip(histogram.between(&bounds_ns)).collect();
         let sum = histogram.sum_ns() as f64 / 1e9;
         encoder.encode_histogram::<NoLabelSet>(sum, histogram.total(), &buckets, None)
