@@ -91,6 +91,19 @@ def test_defragmentation_returns_memory_and_changes_no_data(make_cluster, kind):
     assert node.call("DEBUG", "DIGEST") == digest
 
 
+def test_defragmentation_reaches_values_of_tens_of_kilobytes(make_cluster):
+    (node,) = make_cluster(["activedefrag=no", "active-defrag-ignore-bytes=4mb", "active-defrag-cycle-min=25"]).start(1).nodes
+    with node.connect(timeout=60) as connection:
+        connection.pipeline([("SETRANGE", n, 30_000, "x") for n in range(3000)])
+        connection.call("DEL", *(n for n in range(3000) if n % 8))
+    node.call("MEMORY", "PURGE")
+    wasted = figure(node, "memory", "mem_fragmentation_bytes")
+
+    node.call("CONFIG", "SET", "activedefrag", "yes")
+    eventually(lambda: figure(node, "memory", "mem_fragmentation_bytes") < wasted * 0.6, f"less than {wasted} bytes are wasted", timeout=60)
+    assert figure(node, "stats", "active_defrag_hits") > 200
+
+
 @pytest.mark.extended
 def test_defragmentation_reaches_the_jobs_of_a_queue(make_cluster):
     (node,) = make_cluster(["active-defrag-ignore-bytes=4mb", "active-defrag-cycle-min=25"]).start(1).nodes
