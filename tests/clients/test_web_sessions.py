@@ -10,4 +10,4 @@ def test_django(stage, python, figures):
 
 @pytest.mark.extended
 def test_express(stage, python, node_packages, figures):
-    figures(**stage.perform(*python("shoppers.py"), "node", node_packages / "express_shop.js"))
+    figures(**stage.perform(*python("shoppers.py"), "node", node_packages / "express_shop.mjs"))

@@ -1,8 +1,8 @@
 // A shop with Express: sessions by express-session and connect-redis. Arguments: the port to serve HTTP at, that of the node.
-const { RedisStore } = require("connect-redis");
-const express = require("express");
-const session = require("express-session");
-const { createClient } = require("redis");
+import { RedisStore } from "connect-redis";
+import express from "express";
+import session from "express-session";
+import { createClient } from "redis";
 
 const [port, node] = process.argv.slice(2);
 const client = createClient({ url: `redis://127.0.0.1:${node}` });
