@@ -8,7 +8,6 @@ export default [
         ignores: [
             "tests/clients/node/bullmq.js",
             "tests/clients/node/cluster_mode.js",
-            "tests/clients/node/express_shop.mjs",
             "tests/clients/node/ioredis.js",
             "tests/clients/node/locks_and_caches.js",
             "tests/clients/node/maintenance.js",
