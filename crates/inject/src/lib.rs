@@ -37,8 +37,6 @@ bugs! {
     ReadAfterLease,
     /// The leader lease lasts as long as the voters' promise not to vote, with no margin for clock drift (R3).
     NoLeaseMargin,
-    /// After a process pause, the leader extends its lease with a follower's response that predates the pause (R3).
-    StaleResponseExtendsLease,
     /// A session answers a read itself after the leader lease has ended (R3).
     InlineReadAfterLease,
     /// A session answers a read itself although a committed entry is not applied yet (R4).
@@ -65,8 +63,10 @@ bugs! {
     TimeoutsAreFixed,
     /// A leader that has lost contact with the majority keeps sending heartbeats to the followers it can reach (R55).
     HeartbeatsWithoutQuorum,
-    /// A follower responds to heartbeats only after it has written a large entry (R20).
+    /// A follower stops acknowledging heartbeats while it writes a large entry, as if its disk hung.
     HeartbeatWaitsForLargeWrite,
+    /// A follower whose disk hangs acknowledges heartbeats.
+    StalledDiskKeepsQuorum,
     /// A snapshot is renamed to its final name before the log entries it covers are durable.
     SnapshotBeforeLog,
     /// A snapshot found at startup is assumed durable, although the previous process may have died before it fsynced the directory.
@@ -341,8 +341,6 @@ bugs! {
     VotersOutrunShards,
     /// A rejoining node is checked for lost acknowledged entries only in shard 0 (R49).
     OnlyFirstLogIsChecked,
-    /// A follower of a shard other than shard 0 never runs its election timer again once it has heard from a leader.
-    IdleShardNeverElects,
     /// A node with an empty data directory bootstraps a new cluster although members of an existing one are connecting to its address
     /// (R92).
     BootstrapDespiteMembers,
@@ -498,8 +496,6 @@ ExpiryInvalidatedLate,
     RegionWaitCountsOneNode,
     /// A standby region confirms a write that it has not fsynced (R153).
     RegionWaitSkipsFsync,
-    /// A new leader assumes that a node in another region has its entries, without its confirmation (R153).
-    MatchIsAssumed,
     /// A takeover continues from the log of the node that got the command (R158).
     TakeoverTakesAnyLog,
     /// A standby node keeps accepting entries of the primary region during a takeover (R156).
@@ -567,7 +563,7 @@ ParkedWithOtherClient,
 /// A sole voter replicates entries to a learner that it could itself lose in a power failure (R8).
 LearnerAheadOfOnlyVoter,
 /// Recovering voters keep waiting for a leader that has stepped down, after rejecting its leadership transfer (R8).
-RecoveringVotersAwaitOldLeader,
+    RecoveringVotersAwaitOldLeader,
     /// Two elements that have a key in common are executed in different tasks (R120).
     TasksShareKey,
     /// The changes of a parallel element keep the versions of its scratch keyspace (R121).
@@ -702,6 +698,8 @@ ProxyRepeatsWrites,
     ScrubberSkipsMissingFiles,
     /// A takeover reports success without a new timeline if the local log says that its region is the primary (R197).
     TakeoverTrustsLocalRole,
+    /// A former voter requests the votes of nodes that know of its demotion.
+    FormerVoterIsElected,
     /// A takeover counts a majority of the members in the local log, although other nodes know of later members (R197).
     TakeoverTrustsLocalMembers,
     /// The arbiter lets a region remove the standby although the standby has taken over (R197).

@@ -166,7 +166,7 @@ fn vote() -> Vote {
 }
 
 fn append() -> AppendEntriesRequest<TypeConfig> {
-    let membership = Membership::new_with_defaults(vec![[1, 2].into()], [1, 2]);
+    let membership = Membership::of_voters([1, 2].map(|id| (id, Default::default())).into());
     let payloads = [
         EntryPayload::Blank,
         EntryPayload::Normal(Batch::new(Bytes::from_static(b"a batch"))),

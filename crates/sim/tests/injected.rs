@@ -78,13 +78,12 @@ fn chosen(scenarios: &[Scenario]) -> impl Iterator<Item = &Scenario> {
 /// A seed with which the scenarios of a bug catch it. [`prove`] fails if a seed is out of date.
 fn catching_seed(bug: Bug) -> u64 {
     match bug {
-        Bug::TruncatedSuffixReturns | Bug::TruncateCommitted | Bug::RecoveringVotersAwaitOldLeader => 1,
-        Bug::NoLeaseMargin | Bug::ExpiryInvalidatedLate | Bug::RecoveredShardKeepsLocks => 1,
-        Bug::CommitRecordNotSynced | Bug::SharedLockIgnored => 1,
-        Bug::SkipFsync | Bug::CachesOutliveSnapshot => 2,
-        Bug::LearnerAheadOfFsync => 3,
-        Bug::FoundSnapshotNotSynced | Bug::IgnoreFailedFsync => 4,
-        Bug::RegionWaitSkipsFsync => 5,
+        Bug::TruncatedSuffixReturns | Bug::TruncateCommitted | Bug::CachesOutliveSnapshot => 1,
+        Bug::ExpiryInvalidatedLate | Bug::RecoveredShardKeepsLocks | Bug::SharedLockIgnored => 1,
+        Bug::SkipFsync | Bug::CommitRecordNotSynced | Bug::VoidChosenByNumber | Bug::OldTermAccepted => 2,
+        Bug::LearnerAheadOfFsync | Bug::NoLeaseMargin | Bug::FormerVoterIsElected => 3,
+        Bug::FoundSnapshotNotSynced => 4,
+        Bug::IgnoreFailedFsync => 8,
         Bug::SnapshotBeforeLog => 13,
         _ => 0,
     }

@@ -59,6 +59,9 @@ fn any_line(c: &mut SimCluster) -> String {
 /// the nodes evicted.
 fn run(seed: u64, policy: &str) -> (u32, u64) {
     let mut c = cluster(seed, policy);
+    // However long the bootstrap took, the clients start between two shortages, and meet a whole one before and after the failover.
+    c.run_for((550 * MS).saturating_sub(c.now()));
+
     let mut refused = 0;
     let mut clients: Vec<(usize, SimClient)> = c.numbers().map(|n| (n, c.connect(n))).collect();
     let mut evicted = 0;

@@ -20,6 +20,7 @@ fn three_of_four(seed: u64) -> SimCluster {
     assert!(c.run_until(|c| c.leader() == Some(1), 30 * SECOND), "{}", c.describe());
     (2..=3).for_each(|n| c.start(n));
     assert!(c.run_until(|c| voters(c) == 3, 30 * SECOND), "{}", c.describe());
+    assert!(c.run_until(|c| (1..=3).all(|n| c.not_ready(n).is_none()), 30 * SECOND), "{}", c.describe());
     c
 }
 

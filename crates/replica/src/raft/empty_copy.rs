@@ -11,9 +11,7 @@ use quorate_keyspace::Keyspace;
 use super::consensus::Consensus;
 use super::forced_membership::SurvivingCopy;
 use crate::snapshot::{Snapshot, file_of};
-use crate::types::{
-    Member, Membership, NodeId, SnapshotMeta, StoredMembership, Vote, log_id, shared_members,
-};
+use crate::types::{Member, Membership, NodeId, SnapshotMeta, StoredMembership, Vote, log_id};
 
 impl Consensus {
     /// Installs `state` on this node, after every entry that the `survivors` have heard of. The replica loads it asynchronously.
@@ -30,8 +28,7 @@ impl Consensus {
         let index = survivors.iter().map(|copy| copy.seen).max().unwrap_or(0) + 1;
         state.skip_entry((index, term), 0, 0);
         let last_log_id = Some(log_id(term, index));
-        let last_membership =
-            StoredMembership::new(last_log_id, Membership::from(shared_members(lost_voters)));
+        let last_membership = StoredMembership::new(last_log_id, Membership::of_voters(lost_voters));
         let meta = SnapshotMeta { last_log_id, last_membership };
         let (mut writer, _) = self.snapshots.receive(&meta);
         writer.write(file_of(&meta, &state.into_snapshot())).await?;

@@ -128,8 +128,7 @@ pub(super) async fn force(raft: &Raft, trust: &LogTrust, request: ForcedVoters) 
     let members = old.membership().nodes().filter(|(id, _)| !lost.contains(id));
     let members: BTreeMap<_, _> =
         members.map(|(id, member)| (*id, member.clone())).chain(shared_members(voters.clone())).collect();
-    let membership =
-        Membership::new(vec![voters.into_keys().collect()], members).map_err(|e| e.to_string())?;
+    let membership = Membership::new(vec![voters.into_keys().collect()], members)?;
     // Blank entries take the place of the lost ones, so that no node sees the log's index decrease.
     let blanks =
         (after.1 + 1..=seen).map(|index| Entry { log_id: log_id(term, index), payload: EntryPayload::Blank });
@@ -144,7 +143,7 @@ pub(super) async fn force(raft: &Raft, trust: &LogTrust, request: ForcedVoters) 
         entries: blanks.chain([last]).collect(),
         leader_commit: None,
     };
-    if !raft.append_entries(request).await.map_err(|e| e.to_string())?.is_success() {
+    if raft.append_entries(request).await.map_err(|e| e.to_string())?.is_err() {
         return Err("its term has changed meanwhile".to_owned());
     }
     tracing::warn!(after = after.1, term, "forced recovery: the shard continues from this node's log");

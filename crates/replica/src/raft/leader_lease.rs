@@ -54,8 +54,8 @@ pub(crate) struct Leadership {
     pub(crate) timing: Timing,
     /// While set, this node sends no heartbeats and opens no replication streams.
     pub(crate) is_silent: Arc<AtomicBool>,
-    /// When this node last accepted a heartbeat, or 0 if never. See [`super::heartbeat`].
-    pub(crate) heard_ns: Arc<AtomicU64>,
+    /// Whether the last membership in this node's log makes it a voter.
+    pub(crate) is_voter: Arc<AtomicBool>,
     pub(crate) announced: Arc<Announced>,
     pub(crate) region_lease: RegionLease,
 }
@@ -93,7 +93,7 @@ impl Leadership {
         let ((age, changes), metrics) = (self.lease(), self.raft.metrics());
         let metrics = metrics.borrow_watched();
         let is_only_voter = || {
-            let mut voters = metrics.membership_config.membership().get_joint_config().iter().flatten();
+            let mut voters = metrics.membership_config.membership().voter_sets().iter().flatten();
             voters.all(|id| *id == metrics.id)
         };
         let has_lease = metrics.last_quorum_acked.is_some_and(|at| self.raft_clock.now() < at.0 + age)

@@ -43,6 +43,6 @@ impl LearnerSync {
     /// A voter that is being demoted counts as a learner, because the entry that demotes it may already be in the log.
     pub(super) fn is_voter(&self) -> bool {
         let stored = self.membership.lock().expect("not poisoned");
-        stored.membership().get_joint_config().last().is_some_and(|voters| voters.contains(&self.target))
+        stored.membership().voter_sets().last().is_some_and(|voters| voters.contains(&self.target))
     }
 }

@@ -1,6 +1,5 @@
 //! Implements openraft's log storage on top of `quorate_log`.
 
-use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
@@ -16,6 +15,8 @@ use quorate_keyspace::batch;
 use quorate_log::{Log, ShardId};
 use tokio::sync::oneshot;
 
+use super::disk_stall::DiskStall;
+use super::entry_outlines::{EntryOutlines, missing_entry};
 use super::flush_reports::FlushReports;
 use super::history::History;
 use super::leader_lease::Announced;
@@ -26,6 +27,9 @@ use crate::types::{Entry, LogId, TypeConfig, Vote, log_id, term_of};
 
 /// The size limit of the entries in one replication request. A larger entry is sent alone.
 const APPEND_BYTES_MAX: usize = 1 << 20;
+
+/// Apply gets entries in chunks of this size, so that it starts before a long replay has been read. A larger entry is a chunk of its own.
+const APPLY_CHUNK_BYTES: usize = 1 << 20;
 
 /// The pause after a damaged entry, while the scrubber removes it.
 const DAMAGE_PAUSE: Duration = Duration::from_millis(100);
@@ -38,6 +42,8 @@ pub(crate) struct LogStorage {
     pub(super) integrity: Arc<Integrity>,
     pub(super) announced: Arc<Announced>,
     pub(super) flush_reports: Arc<FlushReports>,
+    pub(super) disk_stall: Arc<DiskStall>,
+    pub(super) outlines: Arc<EntryOutlines>,
     /// `None` until Raft runs.
     pub(super) history: Option<Arc<History>>,
     /// Whether this node is the only voter.
@@ -52,6 +58,8 @@ impl LogStorage {
             integrity: Arc::default(),
             announced: Arc::default(),
             flush_reports: Arc::default(),
+            disk_stall: Arc::default(),
+            outlines: Arc::default(),
             history: None,
             is_only_voter: Arc::default(),
         }
@@ -63,6 +71,17 @@ impl LogStorage {
             .into_iter()
             .map(decode_entry)
             .collect()
+    }
+
+    /// Reads the first chunk of a range of committed entries, which is never empty. Apply reads each entry once, so the chunk may leave the
+    /// cache afterwards.
+    pub(super) async fn read_for_apply(&self, range: Range<u64>) -> io::Result<Vec<quorate_log::Entry>> {
+        let records = read_records(&self.log, self.shard, range.clone(), APPLY_CHUNK_BYTES).await?;
+        if records.first().is_none_or(|first| first.index != range.start) {
+            return Err(missing_entry(range.start));
+        }
+        self.log.release(self.shard, range.start + records.len() as u64);
+        Ok(records)
     }
 
     /// Appends entries and fsyncs them before they are acknowledged, regardless of `appendfsync`.
@@ -148,36 +167,28 @@ impl RaftLogReader<TypeConfig> for LogStorage {
         self.read(from, to, usize::MAX).await
     }
 
-    /// Reads in chunks, so that replaying a long log at startup does not load all of it into memory.
+    /// Only apply reads this stream. It gets [outlines](super::entry_outlines), and the state machine reads the entries.
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = io::Result<Entry>> + Send
     where
         RB: RangeBounds<u64> + Clone + Debug + Send,
     {
         let (from, to) = bounds(&range);
-        let this = self.clone();
-        stream::unfold((this, from, VecDeque::new()), move |(this, mut from, mut chunk)| async move {
-            if chunk.is_empty() {
-                // Only apply reads entries through this stream, so the earlier ones can leave the cache.
-                this.log.release(this.shard, from);
-            }
-            if chunk.is_empty() && from < to {
-                match this.read(from, to, APPEND_BYTES_MAX).await {
-                    Ok(entries) => chunk = entries.into(),
-                    Err(e) => return Some((Err(e), (this, to, chunk))),
-                }
-                from = chunk.back().map_or(to, |e: &Entry| e.log_id.index + 1);
-            }
-            let entry = chunk.pop_front()?;
-            Some((Ok(entry), (this, from, chunk)))
-        })
+        stream::iter(self.outlines.of_range(from..to, |index| self.log.term_of(self.shard, index)))
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        self.vote()
+        let mut vote = self.vote()?;
+        if let Some(vote) = &mut vote
+            && is_injected(Bug::VoteAfterRestart)
+        {
+            // openraft renews the promise of a committed vote when it starts.
+            vote.committed = false;
+        }
+        Ok(vote)
     }
 
-    /// Reads entries for replication. A leader does not purge entries that it is sending, but a former leader may, while a stream of its
-    /// old term is still reading. An error would stop the node, so this returns no entries instead, and openraft retries.
+    /// Reads entries for replication. An error would stop the node. So if the entries are purged or damaged, this returns none, and openraft
+    /// retries.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let entries = match self.read(start, end, APPEND_BYTES_MAX).await {
             Err(_) if self.log.state(self.shard).purged.is_some_and(|(index, _)| start <= index) => {
@@ -230,15 +241,23 @@ impl RaftLogStorage<TypeConfig> for LogStorage {
         let checksum = |entry: &Entry| {
             if let EntryPayload::Normal(batch) = &entry.payload { batch.checksum } else { None }
         };
-        let records: Vec<_> = entries.into_iter().map(|e| (encode_entry(&e), checksum(&e))).collect();
+        let entries = entries.into_iter().inspect(|entry| self.outlines.record(entry));
+        let records: Vec<_> = entries.map(|e| (encode_entry(&e), checksum(&e))).collect();
+
         // The only voter commits alone, even while a request to a former voter has not ended.
         let first_index = records.first().map(|(record, _)| record.index);
         let may_wait = first_index.filter(|_| !self.is_only_voter.load(Ordering::Relaxed));
         let reports = self.flush_reports.clone();
-        let done = move |result| match may_wait {
-            Some(first_index) => reports.report(first_index, callback, result),
-            None => callback.io_completed(result),
+        let disk_stall = self.disk_stall.clone();
+        let done = move |result| {
+            disk_stall.complete_append();
+            match may_wait {
+                Some(first_index) => reports.report(first_index, callback, result),
+                None => callback.io_completed(result),
+            }
         };
+
+        self.disk_stall.start_append();
         if records.iter().any(|(record, _)| needs_fsync(record)) {
             self.append_synced(records, done);
         } else {

@@ -4,13 +4,14 @@
 //! |---|---|
 //! | `consensus` | the handle: startup, proposals, read index, membership changes |
 //! | `log_storage`, `network`, `state_machine` | openraft's three integration traits |
-//! | `match_search` | shortens a new leader's search for the end of a log in another region |
+//! | `entry_outlines` | what openraft passes to the state machine in place of committed entries |
 //! | `rpc_server` | serves the requests of other nodes |
+//! | `voting` | denies the votes that would break a lease or lose entries |
 //! | `forwarder` | sends a gateway node's batches to the leader |
 //! | `leader_lease` | the leader lease and the quorum check |
 //! | `stored_promise` | keeps a voter's lease promise across a restart with other timeouts |
 //! | `heartbeat` | heartbeat coalescing across shards |
-//! | `large_writes` | responses to heartbeats while a follower writes large entries |
+//! | `disk_stall` | detects that the disk of a follower hangs |
 //! | `flush_reports` | merges the report of the leader's log write with a voter's response |
 //! | `learner_sync` | keeps entries from learners until the leader has fsynced them |
 //! | `read_readiness` | the time of the last linearizable read |
@@ -32,19 +33,19 @@
 
 pub(crate) mod consensus;
 pub(crate) mod discards;
+mod disk_stall;
 pub(crate) mod divergence;
 mod empty_copy;
+mod entry_outlines;
 mod flush_reports;
 pub(crate) mod forced_membership;
 pub(crate) mod forwarder;
 pub(crate) mod heartbeat;
 pub(crate) mod history;
 pub(crate) mod hot_keys;
-mod large_writes;
 pub(crate) mod leader_lease;
 mod learner_sync;
 pub(crate) mod log_storage;
-mod match_search;
 mod monitoring;
 pub(crate) mod network;
 pub(crate) mod peer_discovery;
@@ -63,6 +64,7 @@ pub(crate) mod state_machine;
 mod stored_promise;
 pub(crate) mod timelines;
 mod unshipped_log;
+mod voting;
 pub(crate) mod witness;
 
 use crate::types::TypeConfig;

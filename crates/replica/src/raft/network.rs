@@ -17,8 +17,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use quorate_env::Instant;
 use quorate_inject::{Bug, is_injected};
@@ -30,7 +30,6 @@ use super::flush_reports::{FlushReports, SentRequest};
 use super::history::History;
 use super::leader_lease::Announced;
 use super::learner_sync::LearnerSync;
-use super::match_search::{MatchSearch, Step};
 use super::revert_checks::disown_forgotten_vote;
 use crate::codec::{decode, encode, v5};
 use crate::runtime::adaptive_timeouts::{self, RaftClock};
@@ -40,7 +39,7 @@ use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore, Verifier};
 use crate::transport::history::exchanges_reports;
 use crate::transport::messages::{Request, Response, SnapshotHeader};
 use crate::transport::{Class, Connection, Peers, decode_append_reply, encode_append};
-use crate::types::{LogId, Member, NodeId, Role, SnapshotMeta, StoredMembership, TypeConfig, Vote, log_id};
+use crate::types::{LogId, Member, NodeId, Role, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 
 /// The maximum number of append requests in flight on one connection.
 const PIPELINE_MAX: usize = 64;
@@ -58,7 +57,7 @@ const OTHER_SHARDS_BACKOFF_MAX: Duration = Duration::from_millis(200);
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The extra timeout per byte sent. It allows for a slow disk or network of 20 MB/s.
 pub(super) const NS_PER_BYTE: u64 = 50;
-/// From this round-trip time on, a member is remote, like one in another region. A binary search of its log would take a noticeable time.
+/// From this round-trip time on, a member is remote, like one in another region. A new connection would take a noticeable time.
 const REMOTE_ROUND_TRIP_MIN: Duration = Duration::from_millis(5);
 /// Timeout of a small request. It is raised to several round trips if that is longer.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
@@ -70,6 +69,8 @@ pub(crate) struct Network {
     pub(crate) raft_clock: Arc<RaftClock>,
     /// Mutes a leader without a quorum; see [`super::leader_lease`].
     pub(crate) is_silent: Arc<AtomicBool>,
+    /// Whether the last membership in this node's log makes it a voter.
+    pub(crate) is_voter: Arc<AtomicBool>,
     pub(crate) announced: Arc<Announced>,
     pub(super) flush_reports: Arc<FlushReports>,
     pub(crate) membership: Arc<Mutex<StoredMembership>>,
@@ -81,9 +82,8 @@ pub(crate) struct Network {
 impl Network {
     fn client(&self, target: NodeId, node: &Member, purpose: Purpose) -> PeerClient {
         self.peers.set_addr(target, node);
-        let last = self.log.state(self.shard).last.map(|(index, term)| log_id(term, index));
         let membership = self.membership.lock().expect("not poisoned");
-        let own = membership.membership().get_node(&self.peers.identity().node_id());
+        let own = membership.membership().member(self.peers.identity().node_id());
         let is_remote = own.is_some_and(|own| own.region != node.region)
             || self.peers.round_trip(target).estimate().is_some_and(|time| time >= REMOTE_ROUND_TRIP_MIN);
         PeerClient {
@@ -91,6 +91,7 @@ impl Network {
             snapshots: self.snapshots.clone(),
             raft_clock: self.raft_clock.clone(),
             is_silent: self.is_silent.clone(),
+            is_voter: self.is_voter.clone(),
             announced: self.announced.clone(),
             flush_reports: self.flush_reports.clone(),
             history: self.history.clone(),
@@ -104,7 +105,6 @@ impl Network {
             to_witness: node.role == Role::Witness,
             purpose,
             dial_from: None,
-            search: last.filter(|_| is_remote).map(MatchSearch::new),
             idle: is_remote.then(Arc::default),
         }
     }
@@ -134,6 +134,7 @@ pub(crate) struct PeerClient {
     snapshots: SnapshotStore,
     raft_clock: Arc<RaftClock>,
     is_silent: Arc<AtomicBool>,
+    is_voter: Arc<AtomicBool>,
     announced: Arc<Announced>,
     flush_reports: Arc<FlushReports>,
     history: Arc<History>,
@@ -143,42 +144,16 @@ pub(crate) struct PeerClient {
     purpose: Purpose,
     /// The earliest time to reconnect after a failure. Without it, openraft would retry with every new entry.
     dial_from: Option<Instant>,
-    /// For a remote member, until the first entries are sent.
-    search: Option<MatchSearch>,
     /// For a remote member: a connection for the next stream. openraft starts a stream for each step of its search.
     idle: Option<Arc<Mutex<Option<Connection>>>>,
 }
 
 type Rpc<T> = Result<T, RPCError<TypeConfig>>;
-type Appended = Rpc<StreamAppendResult<TypeConfig>>;
-
-/// The send times, by openraft's clock, of the messages whose responses openraft has not processed yet.
-///
-/// openraft applies a response to every request up to the index that it names, including a later request that only carries a commit index.
-/// It would then overestimate when the follower last heard from it, and the leader lease would be too long (R3). So requests created while
-/// responses are outstanding are backdated to the oldest outstanding message.
-#[derive(Clone, Default)]
-struct UnprocessedSends(Arc<Mutex<VecDeque<Instant>>>);
-
-impl UnprocessedSends {
-    fn push(&self, sent: Instant) {
-        self.0.lock().expect("not poisoned").push_back(sent);
-    }
-
-    fn mark_processed(&self) {
-        self.0.lock().expect("not poisoned").pop_front();
-    }
-
-    /// The time to which the next request is backdated, or `None` for the current time.
-    fn oldest(&self) -> Option<Instant> {
-        let oldest = self.0.lock().expect("not poisoned").front().copied();
-        oldest.filter(|_| !is_injected(Bug::StaleResponseExtendsLease))
-    }
-}
+type Appended = Rpc<AppendResult<TypeConfig>>;
 
 /// The response to an append request that had the vote `own`, as openraft may see it.
-fn screen_result(mut result: StreamAppendResult<TypeConfig>, own: Vote) -> StreamAppendResult<TypeConfig> {
-    if let Err(StreamAppendError::HigherVote(vote)) = &mut result {
+fn screen_result(mut result: AppendResult<TypeConfig>, own: Vote) -> AppendResult<TypeConfig> {
+    if let Err(AppendError::HigherVote(vote)) = &mut result {
         disown_forgotten_vote(vote, own);
     }
     result
@@ -214,11 +189,30 @@ impl PeerClient {
         self.history.dial_as_leader(&self.peers, self.target, Class::Log).await
     }
 
+    /// Fails if this node is no longer a voter, and the other node knows that.
+    ///
+    /// A former voter campaigns until it knows that its demotion is committed, which a restart makes it forget. It must be able to win if it
+    /// alone has the entry of that demotion: the remaining voters then need its vote, and their logs are too short for it. But it may ask only
+    /// a node that lists it as a voter, because only such a node would poll it as a [recovering voter](super::recovering_voter).
+    async fn check_candidacy(&self) -> Rpc<()> {
+        if self.is_voter.load(Ordering::Relaxed) || is_injected(Bug::FormerVoterIsElected) {
+            return Ok(());
+        }
+        let me = self.peers.identity().node_id();
+        match self.call(Request::LogStatus).await? {
+            Response::LogStatus(status) if status.voters.iter().any(|set| set.contains(&me)) => Ok(()),
+            Response::LogStatus(_) => Err(unreachable(&io::Error::other("this node is no longer a voter"))),
+            other => Err(unexpected(other)),
+        }
+    }
+
     async fn request_vote(
         &self,
         request: VoteRequest<TypeConfig>,
         is_pre_vote: bool,
     ) -> Rpc<VoteResponse<TypeConfig>> {
+        self.check_candidacy().await?;
+
         // A pre-vote is for the next term.
         let own =
             Vote::new(request.vote.leader_id.term - u64::from(is_pre_vote), request.vote.leader_id.voted_for);
@@ -239,34 +233,6 @@ impl PeerClient {
             }
             other => Err(unexpected(other)),
         }
-    }
-
-    /// Sends an empty append request, and returns whether the follower accepted it. The next stream then gets the connection.
-    ///
-    /// The request may truncate the follower's log. So it must not be a heartbeat: only on the connection for entries does the follower
-    /// compare the histories first (R5).
-    async fn accepts(&self, request: AppendEntriesRequest<TypeConfig>) -> io::Result<bool> {
-        let mut connection = self.dial().await?;
-        encode_append(&mut connection.writer, &request);
-        let exchange = async {
-            connection.writer.flush().await?;
-            connection.reader.next().await?.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))
-        };
-        let limit = self.peers.round_trip(self.target).timeout(REQUEST_TIMEOUT);
-        let response = quorate_env::timeout(limit, exchange).await.map_err(|_| io::ErrorKind::TimedOut)??;
-        let Ok(Some(last)) = decode_append_reply(&response)? else { return Ok(false) };
-
-        // openraft learns of this acknowledgement, so it is recorded like that of any other request.
-        let (term, run) = (request.vote.leader_id.term, connection.run);
-        self.peers
-            .identity()
-            .record_acknowledged(term, self.target, run, last.index)
-            .map_err(io::Error::other)?;
-        self.peers.promises.record_acknowledgement(self.target, run);
-        if let Some(idle) = &self.idle {
-            *idle.lock().expect("not poisoned") = Some(connection);
-        }
-        Ok(true)
     }
 
     /// Repeats a heartbeat until the follower responds once. openraft waits for a response before it sends the next heartbeat, so a distant
@@ -297,20 +263,18 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Rpc<AppendEntriesResponse<TypeConfig>> {
-        self.heartbeat(request, &option).await.map(AppendEntriesResponse::from)
+    ) -> Appended {
+        self.heartbeat(request, &option).await
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
-        input: S,
+        mut input: S,
         option: RPCOption,
     ) -> BoxFuture<'s, Rpc<BoxStream<'s, Appended>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
-        // The search may see the end of the stream before the pump does. openraft's stream panics if it is polled after that.
-        let mut input = input.fuse();
         Box::pin(async move {
             let is_silent = self.is_silent.clone();
             let silence = move || match is_silent.load(Ordering::Relaxed) {
@@ -328,17 +292,6 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             if let Some(at) = self.dial_from.take() {
                 quorate_env::sleep_until(at).await;
             }
-            let mut first = None;
-            if let Some(mut search) = self.search.take().filter(|_| silence().is_ok()) {
-                match search.step(&mut input, |question| self.accepts(question)).await {
-                    Step::Matched(last) => {
-                        self.search = Some(search);
-                        return Ok(futures_util::stream::iter([Ok(Ok(Some(last)))]).boxed());
-                    }
-                    Step::Ended(request) => first = request,
-                }
-            }
-            let input = futures_util::stream::iter(first).chain(input);
             let idle = self.idle.clone();
             let attempt = async {
                 let open = idle.as_ref().and_then(|idle| idle.lock().expect("not poisoned").take());
@@ -359,8 +312,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let (tx, rx) = mpsc::channel(PIPELINE_MAX);
             let (peers, target) = (self.peers.clone(), self.target);
             let eager = move || peers.is_waiting(target);
-            let unprocessed = UnprocessedSends::default();
-            let (sent, announced) = (unprocessed.clone(), self.announced.clone());
+            let announced = self.announced.clone();
             let (identity, run) = (self.peers.identity().clone(), connection.run);
             let note = move |term, index| {
                 identity.record_acknowledged(term, target, run, index).map_err(io::Error::other)
@@ -372,7 +324,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
                 let pumped = tokio::select! {
                     biased;
                     Ok(()) = LazyPoll::new(too_far_behind) => Err(io::Error::other("the follower is too far behind")),
-                    pumped = pump(connection, input, &tx, &sent, &announced, (&learner_sync, &reports), eager, note) => pumped,
+                    pumped = pump(connection, input, &tx, &announced, (&learner_sync, &reports), eager, note) => pumped,
                 };
                 match (pumped, idle) {
                     (Err(error), _) => drop(tx.send(Err(unreachable(&error))).await),
@@ -382,7 +334,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             };
             tokio::spawn(adaptive_timeouts::scope(self.raft_clock.clone(), pump));
             let promises = self.peers.promises.clone();
-            let responses = response_stream(rx, unprocessed).inspect(move |response| {
+            let responses = rx.inspect(move |response| {
                 if response.is_ok() {
                     promises.record_acknowledgement(target, run);
                 }
@@ -475,29 +427,12 @@ struct InFlight<'a> {
     request: Option<SentRequest<'a>>,
 }
 
-/// The response stream for openraft. When openraft polls for the next response, it has processed the previous one.
-fn response_stream(
-    mut answers: mpsc::Receiver<Appended>,
-    unprocessed: UnprocessedSends,
-) -> impl Stream<Item = Appended> + Send {
-    let mut has_yielded = false;
-    futures_util::stream::poll_fn(move |cx| {
-        if std::mem::take(&mut has_yielded) {
-            unprocessed.mark_processed();
-        }
-        let answer = answers.poll_next_unpin(cx);
-        has_yielded = matches!(answer, Poll::Ready(Some(_)));
-        answer
-    })
-}
-
 /// Pipelines requests and yields their responses in order. `note` receives the term and the acknowledged index before openraft does; if it
 /// fails, the stream ends. Returns the connection if the follower has accepted every request.
 async fn pump<S>(
     connection: Connection,
-    mut input: S,
+    input: S,
     answers: &mpsc::Sender<Appended>,
-    unprocessed: &UnprocessedSends,
     announced: &Announced,
     (learner_sync, flush_reports): (&LearnerSync, &FlushReports),
     eager: impl Fn() -> bool,
@@ -516,17 +451,13 @@ where
     let (mut open, mut is_withheld) = (true, false);
     // The last entry that this stream has sent, or has asked the follower about.
     let mut sent_up_to: Option<LogId> = None;
-    let mut wait = pin!(quorate_env::sleep(STALL_TIMEOUT));
-    let mut input = LazyPoll::new(futures_util::stream::poll_fn(|cx| {
-        adaptive_timeouts::as_of(unprocessed.oldest(), || input.poll_next_unpin(cx))
-    }));
+    let mut commit_due = pin!(quorate_env::sleep(COMMIT_DELAY));
+    // It is not set for each message, because a timer costs more than a small message does.
+    let stall_check = pin!(quorate_env::sleep(STALL_TIMEOUT));
+    let mut stall_check = LazyPoll::new(stall_check);
+    let mut input = LazyPoll::new(input);
     let mut closed = LazyPoll::new(poll_fn(|cx| answers.poll_closed(cx)));
     while open || held.is_some() || !outstanding.is_empty() {
-        if held.is_some() {
-            wait.as_mut().reset(Instant::now() + COMMIT_DELAY);
-        } else if let Some(oldest) = outstanding.front() {
-            wait.as_mut().reset(oldest.sent + oldest.timeout);
-        }
         let send = tokio::select! {
             biased;
             message = reader.next_message(), if !outstanding.is_empty() => {
@@ -556,6 +487,7 @@ where
                 // Delay a commit-only request if the follower is not waiting for it, or if a response is due that may bring more to send.
                 if request.entries.is_empty() && !(commits_large || eager() && outstanding.is_empty()) {
                     held = Some(request);
+                    commit_due.as_mut().reset(Instant::now() + COMMIT_DELAY);
                     continue;
                 }
                 request
@@ -565,10 +497,16 @@ where
                 held.take().expect("checked by the guard")
             }
             () = &mut closed => return Ok(None),
-            () = &mut wait, if held.is_some() || !outstanding.is_empty() => match held.take() {
-                Some(request) => request,
-                None => return Err(io::ErrorKind::TimedOut.into()),
-            },
+            () = &mut commit_due, if held.is_some() => held.take().expect("checked by the guard"),
+            () = &mut stall_check, if !outstanding.is_empty() => {
+                let now = Instant::now();
+                let deadline = outstanding[0].sent + outstanding[0].timeout;
+                if now >= deadline {
+                    return Err(io::ErrorKind::TimedOut.into());
+                }
+                stall_check.inner().as_mut().reset(deadline.min(now + STALL_TIMEOUT));
+                continue;
+            }
         };
         if let Some(last) = send.entries.last() {
             learner_sync.wait_for(last.log_id.index).await?;
@@ -584,9 +522,6 @@ where
         let last = send.entries.last().map(|e| e.log_id).or(send.prev_log_id);
         let is_repetition =
             std::mem::replace(&mut sent_up_to, last) == last && last.is_some() && send.entries.is_empty();
-        if !is_repetition {
-            unprocessed.push(adaptive_timeouts::now());
-        }
         let request = last.filter(|_| !is_repetition).and_then(|last| {
             flush_reports.begin_request(send.vote.leader_id.term, last.index, learner_sync.is_voter())
         });
@@ -710,29 +645,4 @@ async fn transfer_snapshot(
         peers.identity().record_acknowledged(term, to, c.run, last).map_err(io::Error::other)?;
     }
     Ok(answer)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn requests_are_backdated_while_responses_are_outstanding() {
-        let unprocessed = UnprocessedSends::default();
-        assert_eq!(unprocessed.oldest(), None);
-        let (first, second) = (Instant::from_nanos(1), Instant::from_nanos(2));
-        [first, second].into_iter().for_each(|sent| unprocessed.push(sent));
-        let (tx, rx) = mpsc::channel(4);
-        for _ in 0..2 {
-            tx.send(Ok(Ok(None))).await.expect("the channel has capacity");
-        }
-        let mut answers = std::pin::pin!(response_stream(rx, unprocessed.clone()));
-        assert!(answers.next().await.expect("the response to the first message").is_ok());
-        assert_eq!(unprocessed.oldest(), Some(first), "openraft may not have processed it yet");
-        assert!(answers.next().await.expect("the second's").is_ok());
-        assert_eq!(unprocessed.oldest(), Some(second));
-        drop(tx);
-        assert!(answers.next().await.is_none());
-        assert_eq!(unprocessed.oldest(), None);
-    }
 }

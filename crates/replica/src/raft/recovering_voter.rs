@@ -260,7 +260,7 @@ pub(crate) async fn log_status(raft: &Raft, run: (u64, u64), trust: &LogTrust) -
             leads: s.server_state == ServerState::Leader && s.vote_ref().leader_id.term != resigned,
             term: s.vote_ref().leader_id.term,
             last: s.log_ids.last().copied(),
-            voters: membership.get_joint_config().clone(),
+            voters: membership.voter_sets().clone(),
             members: membership.nodes().map(|(id, _)| *id).collect(),
         }
     };

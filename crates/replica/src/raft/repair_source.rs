@@ -107,7 +107,7 @@ impl RpcServer {
     /// Whether this node and `id` are the only voters, and this one has lost nothing. Every majority contains both, so there can be no leader.
     fn is_complete_half(&self, id: NodeId) -> bool {
         let metrics = self.raft.metrics();
-        let voters = metrics.borrow_watched().membership_config.membership().get_joint_config().clone();
+        let voters = metrics.borrow_watched().membership_config.membership().voter_sets().clone();
         voters == [BTreeSet::from([id, self.identity.node_id()])] && self.trust.is_trusted()
     }
 }

@@ -13,7 +13,7 @@ use openraft::EntryPayload;
 use openraft::ServerState;
 use openraft::async_runtime::MpscSender;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult, VoteRequest, VoteResponse};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use quorate_env::{Instant, Listener, Stream, timeout, wall_ms};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::batch::HEADER_LEN;
@@ -23,10 +23,10 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::Raft;
 use super::consensus::{ClusterHandler, Proposer, matched};
+use super::disk_stall::DiskStall;
 use super::divergence::DigestHistory;
 use super::forced_membership::{force, last_purged};
 use super::history::History;
-use super::large_writes::{self, LargeWrites};
 use super::leader_lease::Leadership;
 use super::publish_inbox::Inbox;
 use super::recovering_voter::{LogTrust, log_status};
@@ -51,7 +51,7 @@ use crate::transport::shutdown::Shutdown;
 use crate::transport::{
     Class, Hello, JOIN_BYTES_MAX, Keyring, Peers, Pipe, decode_append, encode_append_reply,
 };
-use crate::types::{Entry, LogId, NodeId, TypeConfig, Vote, log_id, term_of};
+use crate::types::{Entry, LogId, NodeId, TypeConfig, Vote, term_of};
 
 /// The maximum number of responses queued for one peer.
 const RESPONSES_MAX: usize = 1024;
@@ -77,7 +77,7 @@ pub(crate) struct RpcServer {
     /// Handles join and admin requests.
     pub(crate) handler: Arc<dyn ClusterHandler>,
     pub(crate) leadership: Leadership,
-    pub(super) large_writes: LargeWrites,
+    pub(super) disk_stall: Arc<DiskStall>,
     /// Before this time, a vote could break a leader lease that this voter granted before its restart (R3).
     pub(crate) votes_from: Instant,
     /// Whether this node's log and vote can be trusted (R6, R8).
@@ -402,17 +402,16 @@ impl RpcServer {
 
     /// Handles a heartbeat without the cost of a stream task.
     async fn handle_heartbeat(&self, request: AppendEntriesRequest<TypeConfig>) -> Response {
-        let matching = request.prev_log_id;
-        let response = match self.large_writes.is_in_progress(&self.log.unsynced()) {
-            true => large_writes::heartbeat(&self.raft, request).await,
-            false => self.raft.append_entries(request).await,
-        };
-        let result = match response {
-            Ok(response) => response.into_stream_result(matching, matching),
+        let result = match self.raft.append_entries(request).await {
+            Ok(result) => result,
             Err(error) => return Response::Failed(error.to_string()),
         };
-        if result.is_ok() {
-            self.leadership.note_heartbeat();
+        let unsynced_bytes = || {
+            let unsynced = self.log.unsynced();
+            unsynced.end - unsynced.start
+        };
+        if result.is_ok() && self.disk_stall.is_stalled(unsynced_bytes) {
+            return Response::Failed("the disk of this node does not complete a write".to_owned());
         }
         Response::Append(result)
     }
@@ -438,13 +437,11 @@ impl RpcServer {
                 self.history.compare_with(&other);
                 Response::History(Box::new(self.history.report_to(other.node)))
             }
-            Request::Vote(r) if !self.may_vote(&r, r.leadership_transfer) => self.deny_vote().await,
-            Request::PreVote(r) if !self.may_vote(&r, false) => self.deny_vote().await,
             Request::Heartbeat(_) | Request::Transfer(_) if !self.trust.knows_its_vote() => {
                 Response::Failed(VOTE_LOST.to_owned())
             }
-            Request::Vote(r) => self.raft.vote(r).await.map_or_else(|e| failed(&e), Response::Vote),
-            Request::PreVote(r) => self.raft.pre_vote(r).await.map_or_else(|e| failed(&e), Response::Vote),
+            Request::Vote(r) => self.handle_vote(r).await,
+            Request::PreVote(r) => self.handle_pre_vote(r).await,
             Request::Heartbeat(r) => self.handle_heartbeat(r).await,
             Request::Transfer(r) => {
                 let taken = adaptive_timeouts::scope(
@@ -525,32 +522,6 @@ impl RpcServer {
         let (tx, rx) = oneshot::channel();
         self.log.sync(Box::new(move |result| drop(tx.send(result))));
         rx.await.map_err(io::Error::other)?.map(|()| last)
-    }
-
-    /// Whether a vote for this candidate can neither break a leader lease (R3) nor lose entries (R6, R8).
-    fn may_vote(&self, request: &VoteRequest<TypeConfig>, is_transfer: bool) -> bool {
-        let is_free =
-            || is_transfer || Instant::now() >= self.votes_from || self.is_only_voter.load(Ordering::Relaxed);
-        self.trust.allows(request.last_log_id.as_ref(), is_transfer)
-            && is_free()
-            && self.identity.may_lead_after(request.last_log_id.as_ref().map_or(0, term_of))
-    }
-
-    /// An injected bug: treats a candidate's log as at least as long as this node's.
-    fn inflate_candidate_log(&self, mut request: Request) -> Request {
-        if let Request::Vote(r) | Request::PreVote(r) = &mut request {
-            let own = self.log.state(self.shard).last.map(|(index, term)| log_id(term, index));
-            r.last_log_id = r.last_log_id.max(own);
-        }
-        request
-    }
-
-    /// Denies a vote. Like openraft's own denial, the response carries this node's vote.
-    async fn deny_vote(&self) -> Response {
-        match self.raft.with_raft_state(|s| *s.vote_ref()).await {
-            Ok(own) => Response::Vote(VoteResponse::<TypeConfig>::new(own, None, false)),
-            Err(e) => Response::Failed(e.to_string()),
-        }
     }
 
     /// Reads and checks the report with which a leader opens a connection. An older binary sends none.
@@ -779,7 +750,7 @@ fn entries_to_write(log: &Log, shard: ShardId, entries: &[Entry], message_bytes:
 }
 
 /// openraft ends the stream after an error.
-fn is_last(result: &StreamAppendResult<TypeConfig>) -> bool {
+fn is_last(result: &AppendResult<TypeConfig>) -> bool {
     result.is_err()
 }
 

@@ -151,8 +151,7 @@ mod tests {
 
     #[test]
     fn founders_count_in_their_own_cluster_only() {
-        let membership =
-            Membership::from(std::collections::BTreeMap::from([(2, crate::types::Member::default().into())]));
+        let membership = Membership::of_voters([(2, crate::types::Member::default())].into());
         let founders = encode_founders(7, &membership);
         assert_eq!(membership_in(&founders, 7).unwrap(), Some(membership));
         assert_eq!(membership_in(&founders, 9).unwrap(), None);

@@ -65,7 +65,7 @@ impl Consensus {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let known = [&metrics.committed_membership_config, &metrics.membership_config];
-        let mut sets = known.into_iter().flat_map(|stored| stored.membership().get_joint_config());
+        let mut sets = known.into_iter().flat_map(|stored| stored.membership().voter_sets());
         sets.find(|set| !set.iter().eq(voters)).map(|set| set.iter().copied().collect())
     }
 

@@ -108,7 +108,7 @@ impl Consensus {
             let now = self.raft.metrics().borrow_watched().clone();
             let members = [&now.membership_config, &now.committed_membership_config];
             if now.state != ServerState::Leader
-                || members.iter().any(|stored| stored.membership().get_node(&id).is_some())
+                || members.iter().any(|stored| stored.membership().member(id).is_some())
             {
                 return Err(io::Error::other(NOT_LEADING));
             }

@@ -12,19 +12,20 @@ use openraft::storage::{EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use quorate_env::{Budget, Charge, MemoryUse};
 use quorate_keyspace::batch::Header;
+use smallvec::SmallVec;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 
 use super::history::History;
+use super::log_storage::LogStorage;
+use crate::codec::decode_entry;
 use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore};
 use crate::transport::{InboxPermit, Publication};
-use crate::types::{LogId, NodeId, SnapshotMeta, StoredMembership, TypeConfig, term_of};
+use crate::types::{Entry, LogId, NodeId, SnapshotMeta, StoredMembership, TypeConfig, term_of};
 
 /// The capacity of the apply queue, in bytes.
 const APPLY_BYTES_MAX: usize = 64 << 20;
 /// The overhead charged per entry, in addition to its payload.
 const ENTRY_BYTES: usize = 64;
-/// Entries are queued in chunks of this size, so that apply starts before a long replay has been read.
-const CHUNK_BYTES: usize = 1 << 20;
 
 /// A committed entry.
 pub(crate) struct CommittedEntry {
@@ -96,7 +97,7 @@ impl EventSender {
             .map_err(|_| stopped())
     }
 
-    /// Waits for capacity in the apply queue. Called before fetching the next entry, which may be large.
+    /// Waits for capacity in the apply queue. Called before reading the next chunk, which may be large.
     async fn capacity(&self) {
         if self.capacity.available_permits() == 0 {
             drop(self.capacity.acquire().await);
@@ -110,6 +111,7 @@ fn stopped() -> io::Error {
 
 /// The state machine that openraft sees. It forwards everything to the replica.
 pub(crate) struct StateMachine {
+    storage: LogStorage,
     events: EventSender,
     snapshots: SnapshotStore,
     history: Arc<History>,
@@ -121,6 +123,7 @@ pub(crate) struct StateMachine {
 
 impl StateMachine {
     pub(crate) fn new(
+        storage: LogStorage,
         events: EventSender,
         snapshots: SnapshotStore,
         history: Arc<History>,
@@ -128,14 +131,47 @@ impl StateMachine {
     ) -> Self {
         let (applied, membership) =
             start.map_or_else(Default::default, |m| (m.last_log_id, m.last_membership));
-        history.identity.note_applied_members(membership.nodes().map(|(id, _)| *id));
-        Self { events, snapshots, history, applied, membership: Arc::new(Mutex::new(membership)) }
+        history.identity.note_applied_members(membership.membership().nodes().map(|(id, _)| *id));
+        Self { storage, events, snapshots, history, applied, membership: Arc::new(Mutex::new(membership)) }
     }
 
-    async fn hand_over(&self, entries: Vec<CommittedEntry>, bytes: usize) -> io::Result<()> {
-        let Some(last) = entries.last() else { return Ok(()) };
-        self.history.record_commit(last.index);
-        self.events.apply(entries, bytes).await
+    /// Queues all entries up to the committed index `last` for the replica.
+    async fn hand_over(&mut self, last: u64) -> io::Result<()> {
+        let mut next = self.applied.map_or(0, |id| id.index + 1);
+        debug_assert!(next <= last, "entry {last} is applied twice");
+        while next <= last {
+            self.events.capacity().await;
+            let records = self.storage.read_for_apply(next..last + 1).await?;
+            next += records.len() as u64;
+
+            let mut chunk = Vec::with_capacity(records.len());
+            let mut bytes = 0;
+            for record in records {
+                bytes += ENTRY_BYTES + record.payload.len();
+                chunk.push(self.advance(decode_entry(record)?));
+            }
+
+            self.history.record_commit(next - 1);
+            self.events.apply(chunk, bytes).await?;
+        }
+        Ok(())
+    }
+
+    /// Makes `entry` the last applied one.
+    fn advance(&mut self, entry: Entry) -> CommittedEntry {
+        let id = entry.log_id;
+        self.applied = Some(id);
+        let payload = match entry.payload {
+            EntryPayload::Blank => CommittedPayload::Blank,
+            EntryPayload::Normal(batch) => CommittedPayload::Batch(batch.bytes),
+            EntryPayload::Membership(m) => {
+                self.history.identity.note_applied_members(m.nodes().map(|(id, _)| *id));
+                let membership = StoredMembership::new(Some(id), m);
+                *self.membership.lock().expect("not poisoned") = membership.clone();
+                CommittedPayload::Membership(membership)
+            }
+        };
+        CommittedEntry { index: id.index, term: term_of(&id), payload }
     }
 }
 
@@ -147,38 +183,24 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok((self.applied, self.membership.lock().expect("not poisoned").clone()))
     }
 
-    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    /// The stream has only [outlines](super::entry_outlines) of some entries. The last one ends the range to apply.
+    async fn apply<S>(&mut self, mut outlines: S) -> io::Result<()>
     where
         S: futures_util::Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let (mut chunk, mut bytes) = (Vec::new(), 0);
-        loop {
-            self.events.capacity().await;
-            let Some(item) = entries.next().await else { break };
-            let (entry, responder) = item?;
-            let id = entry.log_id;
-            self.applied = Some(id);
-            let payload = match entry.payload {
-                EntryPayload::Blank => CommittedPayload::Blank,
-                EntryPayload::Normal(batch) => CommittedPayload::Batch(batch.bytes),
-                EntryPayload::Membership(m) => {
-                    self.history.identity.note_applied_members(m.nodes().map(|(id, _)| *id));
-                    let membership = StoredMembership::new(Some(id), m);
-                    *self.membership.lock().expect("not poisoned") = membership.clone();
-                    CommittedPayload::Membership(membership)
-                }
-            };
-            bytes += ENTRY_BYTES + if let CommittedPayload::Batch(b) = &payload { b.len() } else { 0 };
-            chunk.push(CommittedEntry { index: id.index, term: term_of(&id), payload });
-            if let Some(responder) = responder {
-                responder.send(());
-            }
-            if bytes >= CHUNK_BYTES {
-                self.hand_over(std::mem::take(&mut chunk), bytes).await?;
-                bytes = 0;
-            }
+        let mut last = None;
+        let mut responders = SmallVec::<_, 1>::new();
+        while let Some(item) = outlines.next().await {
+            let (outline, responder) = item?;
+            last = Some(outline.log_id);
+            responders.extend(responder);
         }
-        self.hand_over(chunk, bytes).await
+        let Some(last) = last else { return Ok(()) };
+
+        self.hand_over(last.index).await?;
+        debug_assert_eq!(self.applied, Some(last), "the log has changed below its commit index");
+        responders.into_iter().for_each(|responder| responder.send(()));
+        Ok(())
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotRequester {
@@ -191,7 +213,9 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let file = self.snapshots.publish(meta, file).await?;
         self.events.tx.send(Event::InstallSnapshot(meta.clone(), file)).map_err(|_| stopped())?;
         self.applied = meta.last_log_id;
-        self.history.identity.note_applied_members(meta.last_membership.nodes().map(|(id, _)| *id));
+        self.history
+            .identity
+            .note_applied_members(meta.last_membership.membership().nodes().map(|(id, _)| *id));
         *self.membership.lock().expect("not poisoned") = meta.last_membership.clone();
         self.snapshots.remove_old();
         Ok(())

@@ -245,7 +245,7 @@ pub fn inspect(env: &Env, dir: &Path) -> io::Result<Inspection> {
         everysec: recovery.durability == Durability::EverySecond,
         torn_tail_bytes: recovery.torn_tail_bytes,
         damage,
-        voters: data.membership.get_joint_config().clone(),
+        voters: data.membership.voter_sets().clone(),
         members: members_of(&data.membership),
     })
 }
@@ -411,7 +411,7 @@ pub(crate) async fn close_trusted(log: &Log) -> io::Result<()> {
 
 /// The membership in which `id` is the only voter and the only member.
 pub(crate) fn only_voter(id: NodeId, old: &Membership, incarnation: u64) -> io::Result<Membership> {
-    let known = old.get_node(&id).map(|known| Member::clone(known)).unwrap_or_default();
+    let known = old.member(id).map(|known| Member::clone(known)).unwrap_or_default();
     let member = Member { incarnation, role: Role::Data, ..known };
     Membership::new(vec![BTreeSet::from([id])], shared_members([(id, member)].into()))
         .map_err(io::Error::other)

@@ -113,7 +113,13 @@ impl Replica {
         let (consensus, name) = (self.consensus(), self.name_of(index));
         let asked = index.max(hold.barrier);
         let members = BTreeMap::from_iter(
-            self.shared.inner.borrow().membership.nodes().map(|(id, member)| (*id, (**member).clone())),
+            self.shared
+                .inner
+                .borrow()
+                .membership
+                .membership()
+                .nodes()
+                .map(|(id, member)| (*id, (**member).clone())),
         );
 
         loop {

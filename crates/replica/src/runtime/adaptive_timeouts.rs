@@ -5,7 +5,7 @@
 //! a restart. Elections are safe at any speed, and a voter's lease promise only gets longer. The leader's own use of its lease is bounded
 //! in real time: see [`RaftClock::lease`].
 
-use std::cell::{Cell, RefCell};
+use std::cell::RefCell;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use quorate_env::Instant;
+use quorate_env::{Instant, clock};
 
 /// The slowdown at real speed. A slowdown is real time in percent of openraft's time.
 const REAL: u64 = 100;
@@ -21,6 +21,8 @@ const REAL: u64 = 100;
 const SLOWEST: u64 = 40 * REAL;
 /// The clock speeds up only after the network has been fast for this long.
 const HOLD_TIME: Duration = Duration::from_secs(5);
+/// A sleep on a slowed clock checks this often whether the clock has sped up. An election would otherwise wait for the old timeout.
+const SPEED_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The clock that one openraft instance reads.
 pub(crate) struct RaftClock {
@@ -157,32 +159,27 @@ impl State {
 thread_local! {
     /// The clock of the openraft instance whose task is running.
     static CURRENT: RefCell<Option<Arc<RaftClock>>> = const { RefCell::new(None) };
-    /// Overrides the clock's reading, for [`as_of`].
-    static AS_OF: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
 /// openraft's current time for the running task.
 pub(crate) fn now() -> Instant {
-    AS_OF.get().unwrap_or_else(|| {
-        CURRENT.with_borrow(|raft_clock| raft_clock.as_ref().map_or_else(Instant::now, |t| t.now()))
-    })
+    CURRENT.with_borrow(|raft_clock| raft_clock.as_ref().map_or_else(Instant::now, |t| t.now()))
 }
 
-/// Converts a reading of the running task's clock to real time.
-pub(crate) fn real(shown: Instant) -> Instant {
-    CURRENT.with_borrow(|raft_clock| raft_clock.as_ref().map_or(shown, |t| t.real(shown)))
-}
-
-/// Runs `act` with openraft's clock fixed at `at`, which backdates whatever it starts.
-pub(crate) fn as_of<T>(at: Option<Instant>, act: impl FnOnce() -> T) -> T {
-    struct Restore(Option<Instant>);
-    impl Drop for Restore {
-        fn drop(&mut self) {
-            AS_OF.set(self.0);
+/// Waits until the clock of the calling task reads `deadline`.
+pub(crate) fn sleep_until(deadline: Instant) -> impl Future<Output = ()> + Send {
+    let raft_clock = CURRENT.with_borrow(Clone::clone);
+    async move {
+        let Some(raft_clock) = raft_clock else { return clock::sleep_until(deadline).await };
+        while raft_clock.now() < deadline {
+            // The conversion rounds down, so the sleep must last at least a moment.
+            let mut wake_at = raft_clock.real(deadline).max(Instant::now() + Duration::from_nanos(1));
+            if raft_clock.slowdown() > REAL {
+                wake_at = wake_at.min(Instant::now() + SPEED_CHECK_INTERVAL);
+            }
+            clock::sleep_until(wake_at).await;
         }
     }
-    let _restore = Restore(AS_OF.replace(at));
-    act()
 }
 
 /// A future that reads a given clock. Tasks that it spawns through openraft's runtime inherit the clock.
@@ -205,20 +202,29 @@ impl<F: Future> Future for Scoped<F> {
     type Output = F::Output;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<F::Output> {
-        struct Restore(Option<Arc<RaftClock>>);
-        impl Drop for Restore {
+        /// Gives the future its clock back, and the thread its previous one.
+        struct Restore<'a>(&'a mut Option<Arc<RaftClock>>);
+        impl Drop for Restore<'_> {
+            #[inline]
             fn drop(&mut self) {
-                CURRENT.set(self.0.take());
+                swap_current(self.0);
             }
         }
-        let _restore = Restore(CURRENT.replace(self.raft_clock.clone()));
-        self.future.as_mut().poll(cx)
+        let Self { raft_clock, future } = &mut *self;
+        swap_current(raft_clock);
+        let _restore = Restore(raft_clock);
+        future.as_mut().poll(cx)
     }
+}
+
+#[inline]
+fn swap_current(other: &mut Option<Arc<RaftClock>>) {
+    CURRENT.with_borrow_mut(|current| std::mem::swap(current, other));
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_env::clock::{self, Simulated};
+    use quorate_env::clock::Simulated;
 
     use super::*;
 
@@ -295,6 +301,5 @@ mod tests {
         let inner = scope(raft_clock.clone(), async { tokio::spawn(inherit(async { now() })).await }).await;
         assert!(inner.expect("it does not panic") < begin + 10 * MS);
         assert!(now() >= begin + 20 * MS);
-        assert_eq!(as_of(Some(begin), now), begin);
     }
 }

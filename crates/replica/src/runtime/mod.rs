@@ -71,6 +71,15 @@ impl openraft_rt::Instant for Instant {
     fn now() -> Self {
         Self(adaptive_timeouts::now())
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        self.0.checked_add(duration).map(Self)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        let ns = self.0.as_nanos().checked_sub(duration.as_nanos().try_into().ok()?)?;
+        Some(Self(clock::Instant::from_nanos(ns)))
+    }
 }
 
 type Boxed<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -101,7 +110,7 @@ impl AsyncRuntime for Runtime {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        Box::pin(clock::sleep_until(adaptive_timeouts::real(deadline.0)))
+        Box::pin(adaptive_timeouts::sleep_until(deadline.0))
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(
@@ -116,10 +125,7 @@ impl AsyncRuntime for Runtime {
         deadline: Self::Instant,
         future: F,
     ) -> Self::Timeout<R, F> {
-        Timeout {
-            future: Box::pin(future),
-            sleep: Box::pin(clock::sleep_until(adaptive_timeouts::real(deadline.0))),
-        }
+        Timeout { future: Box::pin(future), sleep: Self::sleep_until(deadline) }
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {

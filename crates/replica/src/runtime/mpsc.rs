@@ -22,14 +22,39 @@ struct State<T> {
     capacity: usize,
     senders: usize,
     is_closed: bool,
-    /// A sender lets the receiver run before it continues.
-    yields_to_receiver: bool,
+    handoff: Handoff,
     /// The receiver, while it waits for a message.
     receiver: Option<Waker>,
     /// The senders that wait for room, in the order of their arrival.
     blocked: Vec<Waker>,
     /// The sender that waits in [`Sender::poll_closed`].
     on_close: Option<Waker>,
+}
+
+/// What a sender does for a receiver that waits.
+#[derive(Clone, Copy)]
+enum Handoff {
+    Wake,
+    /// It also lets the receiver run before it continues.
+    Yield,
+    /// The receiver is a later branch of the sender's own `join`, and so is polled next in any case.
+    SameJoin,
+}
+
+impl Handoff {
+    /// The types of these messages are private, so they are recognized by name. With another name, a queue is merely slower.
+    fn of_message<T>() -> Self {
+        let name = type_name::<T>();
+        if name.starts_with("openraft::core::sm::command::Command<") {
+            // The state machine answers at once. openraft's core then finds that answer in the same turn of its loop, which saves a turn for
+            // each entry.
+            Self::Yield
+        } else if name.starts_with("openraft::core::sm::worker::work::Work<") {
+            Self::SameJoin
+        } else {
+            Self::Wake
+        }
+    }
 }
 
 struct Shared<T>(Mutex<State<T>>);
@@ -56,7 +81,7 @@ pub(crate) fn channel<T>(capacity: usize) -> (Sender<T>, Receiver<T>) {
         capacity,
         senders: 1,
         is_closed: false,
-        yields_to_receiver: false,
+        handoff: Handoff::Wake,
         receiver: None,
         blocked: Vec::new(),
         on_close: None,
@@ -184,10 +209,7 @@ impl mpsc::Mpsc for Mpsc {
 
     fn channel<T: OptionalSend>(capacity: usize) -> (Sender<T>, Receiver<T>) {
         let (sender, receiver) = channel(capacity);
-        // The state machine answers at once. openraft's core then finds that answer in the same turn of its loop, which saves a turn for
-        // each entry. The type is private, and only the speed depends on its name.
-        sender.0.state().yields_to_receiver =
-            type_name::<T>().starts_with("openraft::core::sm::command::Command<");
+        sender.0.state().handoff = Handoff::of_message::<T>();
         (sender, receiver)
     }
 }
@@ -195,9 +217,15 @@ impl mpsc::Mpsc for Mpsc {
 impl<T: OptionalSend> MpscSender<Mpsc, T> for Sender<T> {
     fn send(&self, message: T) -> impl Future<Output = Result<(), SendError<T>>> + OptionalSend {
         let mut message = Some(message);
+        let mut has_resumed = false;
         poll_fn(move |cx| {
+            // The send has yielded. It stays pending for one more poll, in which openraft's core takes the receiver's answer.
             if message.is_none() {
-                return Poll::Ready(Ok(()));
+                if std::mem::replace(&mut has_resumed, true) {
+                    return Poll::Ready(Ok(()));
+                }
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
             }
             let mut state = ready!(self.poll_state(cx));
             let message = message.take().expect("just checked");
@@ -205,11 +233,14 @@ impl<T: OptionalSend> MpscSender<Mpsc, T> for Sender<T> {
                 return Poll::Ready(Err(SendError(message)));
             }
             state.queue.push_back(message);
-            let (receiver, yields) = (state.receiver.take(), state.yields_to_receiver);
+            let (receiver, handoff) = (state.receiver.take(), state.handoff);
             drop(state);
-            if let Some(receiver) = receiver {
-                receiver.wake();
-                if yields {
+            match (receiver, handoff) {
+                (None, _) => {}
+                (Some(receiver), Handoff::SameJoin) if receiver.will_wake(cx.waker()) => {}
+                (Some(receiver), Handoff::Wake | Handoff::SameJoin) => receiver.wake(),
+                (Some(receiver), Handoff::Yield) => {
+                    receiver.wake();
                     cx.waker().wake_by_ref();
                     return Poll::Pending;
                 }

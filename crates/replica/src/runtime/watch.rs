@@ -8,8 +8,8 @@
 
 use std::any::type_name;
 use std::future::{Future, poll_fn};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, RwLock, RwLockReadGuard};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock, RwLockReadGuard};
 use std::task::{Context, Poll, Waker};
 
 use openraft_rt::watch::{self, RecvError, SendError};
@@ -28,16 +28,20 @@ struct Shared<T> {
     /// It changes only under the lock of `ends`, and all waiting receivers are then woken.
     version: AtomicU64,
     ends: Mutex<Ends>,
+    receivers: AtomicUsize,
+    next_id: AtomicU64,
     /// Nothing reads this channel, so it keeps its first value.
     is_unread: bool,
+    /// See [`Receiver::announce_only_if`].
+    filter: OnceLock<Mutex<Filter<T>>>,
 }
 
-/// The senders and receivers of a channel.
+type Filter<T> = Box<dyn FnMut(&T) -> bool + Send>;
+
+/// The senders of a channel, and the receivers that wait.
 #[derive(Default)]
 struct Ends {
     senders: usize,
-    receivers: usize,
-    next_id: u64,
     /// At most one waker for each receiver ID.
     waiting: Waiting,
 }
@@ -91,12 +95,15 @@ pub(crate) struct Receiver<T> {
 
 impl<T> Receiver<T> {
     fn new(shared: Arc<Shared<T>>, seen: u64) -> Self {
-        let mut ends = shared.ends();
-        ends.receivers += 1;
-        ends.next_id += 1;
-        let id = ends.next_id;
-        drop(ends);
+        shared.receivers.fetch_add(1, Ordering::Relaxed);
+        let id = shared.next_id.fetch_add(1, Ordering::Relaxed);
         Self { shared, id, seen: seen & !CLOSED, waker: None, waits_at: 0 }
+    }
+
+    /// From now on, a new value counts as a change only if `filter` accepts it. All receivers still see the newest value when they look.
+    pub(crate) fn announce_only_if(&self, filter: impl FnMut(&T) -> bool + Send + 'static) {
+        let is_first = self.shared.filter.set(Mutex::new(Box::new(filter))).is_ok();
+        assert!(is_first, "a channel has one filter");
     }
 
     #[inline]
@@ -105,6 +112,10 @@ impl<T> Receiver<T> {
         if version == self.seen {
             let is_same_task = self.waker.as_ref().is_some_and(|waker| waker.will_wake(cx.waker()));
             if is_same_task && self.waits_at == version {
+                return Poll::Pending;
+            }
+            // openraft also checks for a change without waiting. That must not replace the waker of its task.
+            if cx.waker().will_wake(futures_util::task::noop_waker_ref()) {
                 return Poll::Pending;
             }
             version = self.register(cx, is_same_task);
@@ -156,8 +167,11 @@ impl<T> Clone for Receiver<T> {
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
+        self.shared.receivers.fetch_sub(1, Ordering::Relaxed);
+        if self.waker.is_none() {
+            return;
+        }
         let mut ends = self.shared.ends();
-        ends.receivers -= 1;
         let own = ends.waiting.iter().position(|(id, _)| *id == self.id).map(|at| ends.waiting.remove(at));
         drop(ends);
         drop(own);
@@ -174,11 +188,14 @@ impl watch::Watch for Watch {
             value: RwLock::new(init),
             version: AtomicU64::new(0),
             ends: Mutex::new(Ends { senders: 1, ..Ends::default() }),
+            receivers: AtomicUsize::new(0),
+            next_id: AtomicU64::new(0),
             // openraft would copy its data metrics after each event. clippy.toml forbids reading them.
             is_unread: type_name::<T>()
                 .split('<')
                 .next()
                 .is_some_and(|path| path.ends_with("::RaftDataMetrics")),
+            filter: OnceLock::new(),
         });
         (Sender(shared.clone()), Receiver::new(shared, 0))
     }
@@ -187,7 +204,7 @@ impl watch::Watch for Watch {
 impl<T: OptionalSend + OptionalSync> watch::WatchSender<Watch, T> for Sender<T> {
     /// Fails if there is no receiver.
     fn send(&self, value: T) -> Result<(), SendError<T>> {
-        if self.0.ends().receivers == 0 {
+        if self.0.receivers.load(Ordering::Relaxed) == 0 {
             return Err(SendError(value));
         }
         self.send_if_modified(|present| {
@@ -205,6 +222,9 @@ impl<T: OptionalSend + OptionalSync> watch::WatchSender<Watch, T> for Sender<T> 
         let mut value = self.0.value.write().expect("not poisoned");
         if !modify(&mut value) {
             return false;
+        }
+        if self.0.filter.get().is_some_and(|filter| !filter.lock().expect("not poisoned")(&value)) {
+            return true;
         }
         // Under the lock of the value, so that a receiver that sees the version also sees the value.
         let waiting = self.0.advance(&mut self.0.ends(), CHANGE);
@@ -270,7 +290,12 @@ mod tests {
     async fn a_cancelled_wait_leaves_one_waker_and_another_task_replaces_it() {
         let (tx, mut rx) = Watch::channel(0);
         for _ in 0..3 {
-            assert!(rx.changed().now_or_never().is_none() && rx.clone().changed().now_or_never().is_none());
+            poll_fn(|cx| {
+                assert!(rx.poll_changed(cx).is_pending() && rx.clone().poll_changed(cx).is_pending());
+                Poll::Ready(())
+            })
+            .await;
+            assert!(rx.changed().now_or_never().is_none());
         }
         assert_eq!(tx.0.ends().waiting.len(), 1);
         let waits = tokio::spawn(async move { [rx.changed().await.is_ok(), rx.changed().await.is_ok()] });
@@ -279,6 +304,17 @@ mod tests {
         tx.send(1).expect("there is a receiver");
         drop(tx);
         assert_eq!(waits.await.expect("no panic"), [true, false], "the last change comes before the end");
+    }
+
+    #[test]
+    fn a_filtered_value_is_stored_but_is_no_change() {
+        let (tx, mut rx) = Watch::channel(0);
+        rx.announce_only_if(|value| value % 2 == 0);
+        tx.send(1).expect("there is a receiver");
+        assert!(rx.changed().now_or_never().is_none());
+        assert_eq!(*rx.borrow_watched(), 1);
+        tx.send(2).expect("there is a receiver");
+        assert!(rx.changed().now_or_never().is_some());
     }
 
     #[test]

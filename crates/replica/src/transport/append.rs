@@ -3,7 +3,7 @@
 use std::io;
 
 use bytes::{Buf, BufMut, Bytes};
-use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use smallvec::SmallVec;
 
 use super::frame::{LARGE_BYTES, MessageWriter};
@@ -68,7 +68,7 @@ pub(crate) fn decode_append(mut message: Bytes) -> io::Result<Append> {
 }
 
 /// Encodes the response to a request, without an allocation.
-pub(crate) fn encode_append_reply(result: &StreamAppendResult<TypeConfig>) -> SmallVec<u8, REPLY_BYTES_MAX> {
+pub(crate) fn encode_append_reply(result: &AppendResult<TypeConfig>) -> SmallVec<u8, REPLY_BYTES_MAX> {
     let mut buffer = [0; REPLY_BYTES_MAX];
     let reply = postcard::to_slice(&result.to_form(), &mut buffer).expect("every response fits");
     let len = reply.len();
@@ -76,7 +76,7 @@ pub(crate) fn encode_append_reply(result: &StreamAppendResult<TypeConfig>) -> Sm
 }
 
 /// Decodes the response to a request.
-pub(crate) fn decode_append_reply(message: &[u8]) -> io::Result<StreamAppendResult<TypeConfig>> {
+pub(crate) fn decode_append_reply(message: &[u8]) -> io::Result<AppendResult<TypeConfig>> {
     v5::decode(message)
 }
 
@@ -135,14 +135,14 @@ fn check(m: &Bytes, len: usize) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use openraft::raft::StreamAppendError;
+    use openraft::raft::AppendError;
 
     use super::*;
 
     #[test]
     fn the_largest_responses_have_their_stable_form() {
         let (id, vote) = (log_id(u64::MAX, u64::MAX), Vote::new_committed(u64::MAX, u64::MAX));
-        let errors = [StreamAppendError::Conflict(id), StreamAppendError::HigherVote(vote)];
+        let errors = [AppendError::Conflict { log_id: id, hint: None }, AppendError::HigherVote(vote)];
         for result in errors.map(Err).into_iter().chain([Ok(None), Ok(Some(id))]) {
             assert_eq!(encode_append_reply(&result)[..], v5::encode(&result));
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    AppendEntriesRequest, AppendResult, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
     VoteResponse,
 };
 use quorate_keyspace::slot;
@@ -370,7 +370,7 @@ pub struct Probe {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Response {
     Vote(#[serde(with = "crate::codec::v5")] VoteResponse<TypeConfig>),
-    Append(#[serde(with = "crate::codec::v5")] StreamAppendResult<TypeConfig>),
+    Append(#[serde(with = "crate::codec::v5")] AppendResult<TypeConfig>),
     Transfer(#[serde(with = "crate::codec::v5")] TransferLeaderResponse<TypeConfig>),
     ReadIndex(ReadIndex),
     Joined {

@@ -1,7 +1,8 @@
 //! The types that openraft is instantiated with. There is only one instantiation, so no code above this module is generic.
 //!
-//! `responder` reports the outcome of a proposal.
+//! `membership` has the voters and the members of a shard, and `responder` reports the outcome of a proposal.
 
+mod membership;
 pub(crate) mod responder;
 
 use std::collections::BTreeMap;
@@ -15,6 +16,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::runtime::Runtime;
 
+pub(crate) use membership::{Membership, MembershipChange};
+
 /// Identifies a member. 0 is never used.
 pub type NodeId = u64;
 /// Term and candidate.
@@ -27,14 +30,12 @@ pub(crate) type Vote = openraft::impls::Vote<LeaderId>;
 pub(crate) type LogId = openraft::type_config::alias::LogIdOf<TypeConfig>;
 /// An entry as openraft sees it.
 pub(crate) type Entry = openraft::type_config::alias::EntryOf<TypeConfig>;
-/// The voters and all members.
-pub(crate) type Membership = openraft::Membership<NodeId, Arc<Member>>;
 /// A membership and the entry that set it.
 pub(crate) type StoredMembership = openraft::type_config::alias::StoredMembershipOf<TypeConfig>;
 /// A snapshot's last entry and membership.
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<TypeConfig>;
 /// The payload of a log entry.
-pub(crate) type Payload = EntryPayload<Batch, NodeId, Arc<Member>>;
+pub(crate) type Payload = EntryPayload<Batch, Membership>;
 
 /// The cluster version that added witnesses.
 pub const WITNESS_LEVEL: u16 = 6;
@@ -149,6 +150,8 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = MembershipChange;
     type Payload = Payload;
     type Entry = openraft::Entry<CommittedLeaderId, Payload>;
     type AsyncRuntime = Runtime;

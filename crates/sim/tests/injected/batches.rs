@@ -71,7 +71,8 @@ pub(crate) fn resent_over_a_snapshot(seed: u64) -> Vec<Violation> {
     lab.run_for(50 * MS);
     lab.heal();
     lab.run_for(3 * SECOND);
-    lab.check_history(&[1, 2, 3])
+    // If these two apply the write again, the follower differs from them and stops.
+    lab.check_history(&[leader, other])
 }
 
 /// All nodes pick keys at random, one of them from a state that came from a snapshot.
@@ -148,7 +149,11 @@ pub(crate) fn write_arrives_two_terms_later(seed: u64) -> Vec<Violation> {
     lab.block(first, second);
     lab.block(first, origin);
     lab.ask_to_hand_over(back, first);
+    // After an election timeout, the second node would lead again and accept the write. So its clock runs slowly meanwhile.
+    let machine = lab.c.machine(second);
+    lab.c.world().set_drift(machine, -850_000);
     lab.run_for(520 * MS);
+    lab.c.world().set_drift(machine, 0);
     lab.heal();
     lab.run_for(400 * MS);
     lab.hand_over(first);

@@ -9,7 +9,6 @@ use super::lab::{Lab, MS, SECOND};
 pub(super) const SCENARIOS: &[super::Scenario] = &[
     (Bug::VotersOutrunShards, voters_are_removed_and_switched_off, 2),
     (Bug::OnlyFirstLogIsChecked, copy_lacks_writes_of_one_shard, 1),
-    (Bug::IdleShardNeverElects, leader_of_an_idle_shard_dies, 1),
 ];
 
 /// The cluster, a connection to node 1, and a key of the second shard that was written.
@@ -54,8 +53,9 @@ fn copy_lacks_writes_of_one_shard(seed: u64) -> Vec<Violation> {
     lab.check_history(&[1, 2])
 }
 
-fn leader_of_an_idle_shard_dies(seed: u64) -> Vec<Violation> {
-    let (mut lab, ..) = lab(seed);
+#[test]
+fn an_idle_shard_replaces_its_dead_leader() {
+    let (mut lab, ..) = lab(0);
     lab.c.crash(2);
-    lab.check_history(&[1, 3])
+    assert_eq!(lab.check_history(&[1, 3]), []);
 }

@@ -28,6 +28,23 @@ pub(crate) fn heard_by_one(seed: u64) -> Vec<Violation> {
     lab.write_on_each(&[hears, a, b], "r")
 }
 
+/// The leader of five nodes reaches two others, and the disk of one of them hangs. The other three followers reach each other.
+fn quorum_with_a_stalled_disk(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 5, Settings::default());
+    let [leader, stalled, hears, a, b] = lab.roles()[..] else { unreachable!("five nodes") };
+    let machine = lab.c.machine(stalled);
+    let hangs = 600 * SECOND..=600 * SECOND;
+    let profile = DiskProfile { op: hangs.clone(), sync: hangs, ..DiskProfile::default() };
+    lab.c.world().disk(machine).set_profile(profile);
+    let line = lab.connect(leader);
+    assert!(lab.write(line, "before"));
+
+    lab.cut(leader, a);
+    lab.cut(leader, b);
+    lab.run_for(5 * SECOND);
+    lab.write_on_each(&[hears, a, b], "r")
+}
+
 /// Every disk needs two seconds for one value. The leader keeps its term, and serves reads meanwhile.
 fn large_write(seed: u64, settings: Settings) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 3, settings);
@@ -75,5 +92,6 @@ fn a_large_write_causes_no_election_in_any_log() {
 pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::TimeoutsAreFixed, far_apart, 1),
     (Bug::HeartbeatsWithoutQuorum, heard_by_one, 1),
+    (Bug::StalledDiskKeepsQuorum, quorum_with_a_stalled_disk, 1),
     (Bug::HeartbeatWaitsForLargeWrite, |seed| large_write(seed, Settings::default()), 1),
 ];

@@ -113,7 +113,7 @@ pub(crate) fn cut_off_follower(seed: u64) -> Vec<Violation> {
 
 /// The leader's machine is suspended while the followers' answers are on their way to it. The others elect and write;
 /// the new leader dies, clients ask the old one, and its machine goes on: it finds the answers first.
-pub(crate) fn suspended_leader(seed: u64) -> Vec<Violation> {
+fn suspended_leader(seed: u64) -> Vec<Violation> {
     let mut settings = Settings::default().with("appendfsync", "everysec");
     settings.world.link.latency = MS..=5 * MS;
     let mut lab = Lab::new(seed, 3, settings);
@@ -235,14 +235,21 @@ fn voters_restart_with_shorter_timeouts(seed: u64) -> Vec<Violation> {
     read_on_former_leader(lab)
 }
 
+/// openraft must credit a response to the request that it answers, and not to one that was sent after the suspension.
+#[test]
+fn a_response_from_before_a_suspension_renews_no_lease() {
+    for seed in 0..2 {
+        assert_eq!(suspended_leader(seed), [], "seed {seed}");
+    }
+}
+
 /// The bug that each scenario is for.
 pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::ReadAfterLease, cut_off_leader, 1),
     (Bug::InlineReadAfterLease, cut_off_leader, 1),
     (Bug::InlineReadBeforeApply, leader_applies_last, 2),
     (Bug::InlineReadDuringTransfer, transfer_goes_unnoticed, 2),
-    (Bug::NoLeaseMargin, lost_voter_with_drift, 3),
-    (Bug::StaleResponseExtendsLease, suspended_leader, 8),
+    (Bug::NoLeaseMargin, lost_voter_with_drift, 12),
     (Bug::VoteAfterRestart, lost_voter_restarts, 16),
     (Bug::LeaseIgnoresPromises, leader_has_longer_timeouts, 2),
     (Bug::RestartShortensPromise, voters_restart_with_shorter_timeouts, 2),

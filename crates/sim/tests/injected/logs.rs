@@ -131,17 +131,21 @@ fn snapshot_due_behind_another_voter(seed: u64) -> Vec<Violation> {
 /// A former leader's log ends with many entries that no other node has. The next leader truncates them and appends a few, one of them large
 /// enough to trigger a snapshot. Then this machine loses power.
 pub(crate) fn cut_entries_return(seed: u64) -> Vec<Violation> {
-    let mut lab = Lab::new(seed, 3, small().with("appendfsync", "everysec").with("write-timeout", "500"));
+    // A new segment would fsync the truncation.
+    let settings = small().with("segment-size", "16mb");
+    let mut lab = Lab::new(seed, 3, settings.with("appendfsync", "everysec").with("write-timeout", "500"));
     let leader = lab.roles()[0];
     let line = lab.connect(leader);
     lab.write(line, "u:before");
     lab.isolate(leader);
-    for i in 0..25 {
+    // Only a large batch becomes an entry while another is in flight.
+    lab.padding = 200 << 10;
+    for i in 0..8 {
         lab.set(line, &format!("u:cut{i}"));
         lab.run_for(5 * MS);
     }
-    // They are on its disk by then.
-    lab.run_for(2 * SECOND);
+    // They are on its disk by then, and that fsync is so recent that the next one is not due when the log is truncated.
+    lab.run_for(1200 * MS);
     let others: Vec<usize> = lab.c.numbers().filter(|n| *n != leader).collect();
     let line = lab.connect(others[0]);
     lab.padding = 1100 << 10;
@@ -198,11 +202,33 @@ fn killed_behind_the_rename(seed: u64) -> Vec<Violation> {
     lab.check_history(&[leader, other, killed])
 }
 
+/// Two of five voters become learners. All nodes then restart, and forget that this change is committed.
+fn restart_after_a_demotion(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 5, Settings::default());
+    let leader = lab.roles()[0];
+    let line = lab.connect(leader);
+    lab.call_unrecorded(line, &[b"CONFIG", b"SET", b"replication-factor", b"3"]);
+    let is_demoted =
+        |c: &SimCluster| c.view(leader).is_some_and(|view| view.voters.len() == 3 && !view.joint);
+    assert!(lab.run_until(is_demoted, 10 * SECOND), "{}", lab.c.describe());
+    lab.run_for(SECOND);
+
+    // The former leader would be the first to campaign, so it stays down.
+    (1..=5).for_each(|n| lab.c.crash(n));
+    (1..=5).filter(|n| *n != leader).for_each(|n| lab.c.start(n));
+    assert!(lab.run_until(|c| c.leader().is_some(), 10 * SECOND), "{}", lab.c.describe());
+    let elected = lab.c.leader().expect("just seen");
+    let is_voter = lab.c.view(elected).is_some_and(|view| view.voters.contains(&(elected as u64)));
+    let what = format!("a learner leads{}", lab.c.describe());
+    Vec::from_iter((!is_voter).then_some(Violation { promise: Promise::Heals, what }))
+}
+
 /// The bug that each scenario is for.
 pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::LearnerAheadOfOnlyVoter, only_voter_loses_power, 3),
     (Bug::LearnerAheadOfFsync, voters_lose_power_beside_a_learner, 12),
     (Bug::RecoveringVotersAwaitOldLeader, transfer_among_recovering_voters, 3),
+    (Bug::FormerVoterIsElected, restart_after_a_demotion, 8),
     (Bug::LogKeptForever, slow_follower, 1),
     (Bug::SnapshotRequestedOnce, snapshot_due_behind_a_slow_one, 1),
     (Bug::SnapshotIgnoresTurn, snapshots_due_together, 1),

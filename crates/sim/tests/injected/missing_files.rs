@@ -85,6 +85,8 @@ fn a_tail_is_zeroed_from_a_synced_entry_on_after_a_power_loss(seed: u64) -> Vec<
     let mut lab = Lab::new(seed, 3, small_segments());
     let [leader, behind, harmed] = lab.roles()[..] else { unreachable!("three nodes") };
     let line = lab.connect(leader);
+    // No entry of the bootstrap may follow the write.
+    lab.run_for(SECOND);
     assert!(lab.write(line, "u:old"));
     lab.run_for(3 * SECOND);
     lab.c.crash(behind);

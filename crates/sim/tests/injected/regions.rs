@@ -147,23 +147,26 @@ fn lengthen_log(regions: &mut TwoRegions) {
     }
 }
 
-/// The primary region elects a new leader while the standby is far behind.
-fn new_leader_while_standby_lags(seed: u64) -> Vec<Violation> {
-    let mut regions = start(seed, false);
-    regions.cut(&EAST.1, &WEST.1);
-    lengthen_log(&mut regions);
-    let old = regions.c.leader().expect("there is a leader");
-    regions.c.crash(old);
-    regions.run_for(5 * SECOND);
-    let view = |n| regions.c.view(n).expect("the node runs");
-    let matched = view(regions.c.leader().expect("there is a new leader")).matched;
-    match WEST.1.into_iter().find(|n| matched.get(&(*n as u64)).is_some_and(|index| *index > view(*n).last)) {
-        Some(n) => vec![Violation {
-            promise: Promise::HonestRpo,
-            what: format!("node {n} lacks entries: {matched:?}"),
-        }],
-        None => regions.finish(),
-    }
+/// Only east has the entry that ends a switchover when all nodes restart. West needs its votes, and has the shorter logs.
+#[test]
+fn former_voters_complete_the_switchover_that_only_they_know() {
+    let mut regions = TwoRegions::new(0, false, 50 * MS, Settings::default());
+    regions.run_for(2 * SECOND);
+    let leader = regions.c.leader().expect("there is a leader");
+    let mut client = regions.c.connect(leader);
+    client.send(&[b"QUORATE", b"REGION", b"SWITCH", b"west"]);
+    let has_ended =
+        |c: &quorate_sim::SimCluster, n: usize| c.view(n).is_some_and(|v| !v.joint && !v.voters.contains(&1));
+    assert!(regions.c.run_until(|c| EAST.1.into_iter().all(|n| has_ended(c, n)), 10 * SECOND));
+    assert!(WEST.1.into_iter().all(|n| regions.c.view(n).is_some_and(|view| view.joint)));
+
+    crash(&mut regions, &WEST.1);
+    regions.run_for(10 * MS);
+    crash(&mut regions, &EAST.1);
+    regions.run_for(SECOND);
+    EAST.1.into_iter().chain(WEST.1).for_each(|n| regions.c.start(n));
+    regions.insist(4, &["SET", "k", "v"]);
+    assert_eq!(regions.finish(), []);
 }
 
 #[test]
@@ -192,7 +195,6 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::FencedRegionElects, returns_without_leader, 2),
     (Bug::RegionLeaseIgnored, primary_is_isolated, 1),
     (Bug::TakeoverIgnoresLag, standby_is_stale, 1),
-    (Bug::MatchIsAssumed, new_leader_while_standby_lags, 1),
     (Bug::BacklogPurged, standby_is_away, 1),
 ];
 

@@ -8,7 +8,7 @@ use super::{log_if_asked, run};
 use crate::simulation::runbooks::violations;
 
 const SEEDS_MAX: u64 = 1000;
-const FORK_SEED: u64 = 218;
+const FORK_SEED: u64 = 244;
 
 #[allow(clippy::print_stdout, reason = "reports the seed at which the search should start")]
 fn find(bug: Bug, promise: Promise, first: u64) -> u64 {
@@ -26,25 +26,25 @@ fn find(bug: Bug, promise: Promise, first: u64) -> u64 {
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_a_lost_log_tail() {
-    find(Bug::LostTailIsTrusted, Promise::NoLostAck, 176);
+    find(Bug::LostTailIsTrusted, Promise::NoLostAck, 214);
 }
 
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_a_takeover_that_does_nothing() {
-    find(Bug::TakeoverTrustsLocalRole, Promise::TokensGrow, 81);
+    find(Bug::TakeoverTrustsLocalRole, Promise::TokensGrow, 115);
 }
 
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_a_removal_that_defeats_the_arbiter() {
-    find(Bug::RemovalIgnoresTimeline, Promise::OneWriter, 396);
+    find(Bug::RemovalIgnoresTimeline, Promise::OneWriter, 477);
 }
 
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_nodes_that_serve_after_they_were_given_up() {
-    find(Bug::RecoveryFencesNobody, Promise::OneWriter, 4);
+    find(Bug::RecoveryFencesNobody, Promise::OneWriter, 5);
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn a_fork_repeats_no_token() {
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_an_older_copy_that_votes_after_a_restart() {
-    find(Bug::RestartForgetsRefusal, Promise::NoLostAck, 9);
+    find(Bug::RestartForgetsRefusal, Promise::NoLostAck, 34);
 }
 
 #[test]
@@ -75,5 +75,5 @@ fn the_operator_finds_an_older_copy_that_is_a_second_writer() {
 #[test]
 #[ignore = "extended"]
 fn the_operator_finds_backups_that_join_two_histories() {
-    find(Bug::BackupTrustsIndex, Promise::Restorable, 12);
+    find(Bug::BackupTrustsIndex, Promise::Restorable, 28);
 }

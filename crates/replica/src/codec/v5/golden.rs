@@ -8,8 +8,8 @@ use bytes::Bytes;
 use futures_util::FutureExt;
 use openraft::EntryPayload;
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderError, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderError, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -140,7 +140,8 @@ fn handshake(golden: &mut Golden) {
 fn requests(golden: &mut Golden) {
     let mut vote_request = VoteRequest::new(vote(false), last());
     golden.check("request-vote", &Request::Vote(vote_request.clone()));
-    vote_request.leadership_transfer = true;
+    vote_request.leadership_transfer_from =
+        Some(Vote::new_committed(vote_request.vote.leader_id.term - 1, 0));
     golden.check("request-vote-transfer", &Request::Vote(vote_request));
     golden.check("request-pre-vote", &Request::PreVote(VoteRequest::new(vote(false), None)));
     golden.check("request-heartbeat", &Request::Heartbeat(append(Vec::new())));
@@ -220,11 +221,11 @@ fn log_and_snapshots(golden: &mut Golden) {
 }
 
 fn stream(golden: &mut Golden) {
-    let replies: [(&str, StreamAppendResult<TypeConfig>); 4] = [
+    let replies: [(&str, AppendResult<TypeConfig>); 4] = [
         ("", Ok(last())),
         ("-none", Ok(None)),
-        ("-conflict", Err(StreamAppendError::Conflict(log_id(300, 7)))),
-        ("-higher-vote", Err(StreamAppendError::HigherVote(vote(false)))),
+        ("-conflict", Err(AppendError::Conflict { log_id: log_id(300, 7), hint: None })),
+        ("-higher-vote", Err(AppendError::HigherVote(vote(false)))),
     ];
     for (name, reply) in replies {
         golden.check_formed(&format!("append-reply{name}"), &reply);

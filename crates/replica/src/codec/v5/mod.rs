@@ -13,8 +13,7 @@ use std::io;
 use bytes::Bytes;
 use openraft::EntryPayload;
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, TransferLeaderError, TransferLeaderRequest, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use serde::de::{DeserializeOwned, Error};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -152,12 +151,11 @@ impl StableEncoding for types::Membership {
     type Form = Membership;
 
     fn to_form(&self) -> Membership {
-        Membership { voters: self.get_joint_config().clone(), members: types::members_of(self) }
+        Membership { voters: self.voter_sets().clone(), members: types::members_of(self) }
     }
 
     fn from_form(form: Membership) -> Result<Self, &'static str> {
         Self::new(form.voters, types::shared_members(form.members))
-            .map_err(|_| "a membership with voters that are not members")
     }
 }
 
@@ -281,19 +279,22 @@ pub(crate) enum AppendError {
     HigherVote(Vote),
 }
 
-impl StableEncoding for StreamAppendError<TypeConfig> {
+/// The form has no room for the hint of a conflict. Without one, the leader finds the end of the common log by binary search.
+impl StableEncoding for openraft::raft::AppendError<TypeConfig> {
     type Form = AppendError;
 
     fn to_form(&self) -> AppendError {
         match self {
-            Self::Conflict(id) => AppendError::Conflict(id.to_form()),
+            Self::Conflict { log_id, hint: _ } => AppendError::Conflict(log_id.to_form()),
             Self::HigherVote(vote) => AppendError::HigherVote(vote.to_form()),
         }
     }
 
     fn from_form(form: AppendError) -> Result<Self, &'static str> {
         Ok(match form {
-            AppendError::Conflict(id) => Self::Conflict(StableEncoding::from_form(id)?),
+            AppendError::Conflict(id) => {
+                Self::Conflict { log_id: StableEncoding::from_form(id)?, hint: None }
+            }
             AppendError::HigherVote(vote) => Self::HigherVote(StableEncoding::from_form(vote)?),
         })
     }
@@ -313,14 +314,16 @@ impl StableEncoding for VoteRequest<TypeConfig> {
         VoteRequestForm {
             vote: self.vote.to_form(),
             last_log_id: self.last_log_id.to_form(),
-            leadership_transfer: self.leadership_transfer,
+            leadership_transfer: self.leadership_transfer_from.is_some(),
         }
     }
 
     fn from_form(form: VoteRequestForm) -> Result<Self, &'static str> {
         let mut request =
             Self::new(StableEncoding::from_form(form.vote)?, StableEncoding::from_form(form.last_log_id)?);
-        request.leadership_transfer = form.leadership_transfer;
+        // The form does not name the leader that has authorized the transfer. No node has the ID 0: the voter fills in its own leader.
+        let unknown_leader = types::Vote::new_committed(request.vote.leader_id.term.saturating_sub(1), 0);
+        request.leadership_transfer_from = form.leadership_transfer.then_some(unknown_leader);
         Ok(request)
     }
 }

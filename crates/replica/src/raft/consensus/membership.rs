@@ -1,16 +1,15 @@
 //! Membership changes and leadership transfer.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::Duration;
 
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{ClientWriteError, InitializeError, RaftError};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, InitializeError, RaftError};
 use quorate_env::Instant;
 use quorate_env::net::BoxFuture;
 
 use super::{Consensus, RaftView};
-use crate::types::{Member, NodeId, TypeConfig, shared_members};
+use crate::types::{Member, Membership, MembershipChange, NodeId, TypeConfig};
 
 /// The error of a membership change that was not started. Retry on the new leader, or on this node a moment later.
 pub const NOT_LEADING: &str = "this node does not lead, or has not heard from a majority for a moment";
@@ -18,6 +17,10 @@ pub const NOT_LEADING: &str = "this node does not lead, or has not heard from a 
 fn refusal(error: RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> String {
     match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(_)) => NOT_LEADING.to_owned(),
+        // A new leader must commit an entry of its own term first.
+        RaftError::APIError(ClientWriteError::ChangeMembershipError(
+            ChangeMembershipError::UncommittedLeaderLog(_),
+        )) => NOT_LEADING.to_owned(),
         error => error.to_string(),
     }
 }
@@ -26,8 +29,8 @@ impl Consensus {
     /// Makes this node the only member of a new cluster. Does nothing if it is already a member.
     pub fn bootstrap(&self, member: Member) -> BoxFuture<'_, io::Result<()>> {
         Box::pin(async move {
-            let members = BTreeMap::from([(self.identity.node_id(), member)]);
-            match self.raft.initialize(shared_members(members)).await {
+            let membership = Membership::of_voters([(self.identity.node_id(), member)].into());
+            match self.raft.initialize(membership).await {
                 Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
                 Err(e) => Err(io::Error::other(e.to_string())),
             }
@@ -36,29 +39,24 @@ impl Consensus {
 
     /// Adds a learner.
     pub fn add_learner(&self, id: NodeId, member: Member) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(
-            async move { self.raft.add_learner(id, member.into(), false).await.map(drop).map_err(refusal) },
-        )
+        self.change_membership(MembershipChange::AddLearner(id, member))
     }
 
     /// Changes a member's addresses.
     pub fn set_member(&self, id: NodeId, member: Member) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            let change = openraft::ChangeMembers::SetNodes(BTreeMap::from([(id, member.into())]));
-            self.raft.change_membership(change, true).await.map(drop).map_err(refusal)
-        })
+        self.change_membership(MembershipChange::SetMember(id, member))
     }
 
     /// Makes `voters` the voters in one joint consensus change. The other members remain as learners.
     pub fn set_voters(&self, voters: Vec<NodeId>) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            let voters: BTreeSet<_> = voters.into_iter().collect();
-            self.raft.change_membership(voters, true).await.map(drop).map_err(refusal)
-        })
+        self.change_membership(MembershipChange::SetVoters(voters.into_iter().collect()))
     }
 
-    /// Completes a joint configuration that an earlier leader left behind. Nothing else completes it, and no other change can start until
-    /// then.
+    fn change_membership(&self, change: MembershipChange) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move { self.raft.change_membership(change, true).await.map(drop).map_err(refusal) })
+    }
+
+    /// Completes a joint configuration that an earlier leader left behind. Adding or removing a learner does not complete it.
     ///
     /// # Errors
     /// If there is no joint configuration, or this node is not the leader.
@@ -66,7 +64,7 @@ impl Consensus {
         let joint = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
-            metrics.membership_config.membership().get_joint_config().clone()
+            metrics.membership_config.membership().voter_sets().clone()
         };
         match &joint[..] {
             [_, .., wanted] => self.set_voters(wanted.iter().copied().collect()).await,
@@ -76,10 +74,7 @@ impl Consensus {
 
     /// Removes a learner.
     pub fn remove_learner(&self, id: NodeId) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            let change = openraft::ChangeMembers::RemoveNodes(BTreeSet::from([id]));
-            self.raft.change_membership(change, false).await.map(drop).map_err(refusal)
-        })
+        self.change_membership(MembershipChange::RemoveLearner(id))
     }
 
     /// Transfers leadership to `to`, and waits for the handover for 2 s, or longer on a slow network.

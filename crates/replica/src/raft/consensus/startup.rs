@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
+use openraft::async_runtime::watch::WatchReceiver;
 use quorate_bus::secret::Secret;
 use quorate_env::net::BoxFuture;
 use quorate_env::{Env, Instant, Listener};
@@ -24,7 +25,6 @@ use crate::raft::Raft;
 use crate::raft::discards::Discards;
 use crate::raft::history::History;
 use crate::raft::history::summary::LogSummary;
-use crate::raft::large_writes::LargeWrites;
 use crate::raft::leader_lease::Leadership;
 use crate::raft::log_storage::LogStorage;
 use crate::raft::network::Network;
@@ -192,7 +192,13 @@ impl Consensus {
         let summary = LogSummary::open(log.clone(), shard, env.disk.clone(), dir, identity.cluster());
         let history =
             Arc::new(History::new(summary, identity.clone(), discards, freshness.clone(), events.tx.clone()));
+        let storage = LogStorage {
+            integrity: identity.integrity().clone(),
+            history: Some(history.clone()),
+            ..LogStorage::new(log.clone(), shard)
+        };
         let machine = StateMachine::new(
+            storage.clone(),
             events.clone(),
             snapshots.clone(),
             history.clone(),
@@ -218,12 +224,9 @@ impl Consensus {
         };
         let raft_clock = RaftClock::new(timing.heartbeat, timing.election.1);
         let is_silent = Arc::<AtomicBool>::default();
-        let storage = LogStorage {
-            integrity: identity.integrity().clone(),
-            history: Some(history.clone()),
-            ..LogStorage::new(log.clone(), shard)
-        };
+        let is_voter = Arc::<AtomicBool>::default();
         let announced = storage.announced.clone();
+        let disk_stall = storage.disk_stall.clone();
         let network = Network {
             announced: announced.clone(),
             flush_reports: storage.flush_reports.clone(),
@@ -232,6 +235,7 @@ impl Consensus {
             snapshots: snapshots.clone(),
             raft_clock: raft_clock.clone(),
             is_silent: is_silent.clone(),
+            is_voter: is_voter.clone(),
             membership: machine.membership.clone(),
             log: log.clone(),
             shard,
@@ -252,6 +256,7 @@ impl Consensus {
         let config = Arc::new(raft_config(&timing).map_err(io::Error::other)?);
         let raft = Raft::new(identity.node_id(), config, network, storage, machine);
         let raft = adaptive_timeouts::scope(raft_clock.clone(), raft).await.map_err(io::Error::other)?;
+        ignore_leader_contacts(&raft);
         let region_lease = RegionLease::default();
         let proposer = Proposer::new(
             raft.clone(),
@@ -267,8 +272,8 @@ impl Consensus {
             raft_clock,
             timing: timing.clone(),
             is_silent,
+            is_voter,
             announced,
-            heard_ns: Arc::default(),
             region_lease,
         };
         let probe = Arc::new(Mutex::new(Probe { pace: timing.shared(), ..Probe::default() }));
@@ -316,7 +321,7 @@ impl Consensus {
         }
         tokio::spawn(this.clone().compare_digests());
         let server = RpcServer {
-            large_writes: LargeWrites::default(),
+            disk_stall,
             raft,
             log: this.log.clone(),
             shard,
@@ -351,6 +356,20 @@ impl Consensus {
     }
 }
 
+/// Keeps the server metrics from waking their readers for each message of the leader, whose time they contain.
+fn ignore_leader_contacts(raft: &Raft) {
+    let metrics = raft.server_metrics();
+    let mut announced = metrics.borrow_watched().clone();
+    metrics.announce_only_if(move |current| {
+        announced.last_leader_contact = current.last_leader_contact;
+        let has_changed = announced != *current;
+        if has_changed {
+            announced = current.clone();
+        }
+        has_changed
+    });
+}
+
 fn raft_config(timing: &Timing) -> Result<openraft::Config, String> {
     let config = openraft::Config {
         cluster_name: "quorate".to_owned(),
@@ -368,6 +387,10 @@ fn raft_config(timing: &Timing) -> Result<openraft::Config, String> {
         // A recovering voter may return with a shorter log. The handshake refuses every other follower that does (R143).
         allow_log_reversion: Some(true),
         enable_pre_vote: Some(true),
+        // openraft would campaign as soon as it starts, before this node has decided whether it may (R3, R6).
+        enable_elect: false,
+        // `heartbeat.rs` triggers the heartbeats of all shards together.
+        enable_tick: false,
         // Unsafe with an in-memory state machine. A restarted voter has to wait out the leader lease anyway (R3).
         enable_leader_restore: Some(false),
         ..openraft::Config::default()

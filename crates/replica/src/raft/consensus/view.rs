@@ -74,7 +74,7 @@ impl Consensus {
             matched: matched(&m),
             last: m.last_log_index.unwrap_or(0),
             committed: m.local_committed.as_ref().map_or(0, |l| l.index),
-            joint: membership.get_joint_config().len() > 1,
+            joint: membership.voter_sets().len() > 1,
             purged: m.purged.map_or(0, |l| l.index),
             quorum_ms: m
                 .last_quorum_acked

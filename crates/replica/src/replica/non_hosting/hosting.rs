@@ -108,7 +108,7 @@ impl Hosting {
         let members = members.membership();
         let stays = || {
             members.voter_ids().any(|voter| voter == id)
-                || members.get_node(&id).is_some_and(|member| member.role != Role::Data)
+                || members.member(id).is_some_and(|member| member.role != Role::Data)
         };
         self.is_on && id != 0 && id != me && (self.subscriptions.contains_key(&id) || !stays())
     }

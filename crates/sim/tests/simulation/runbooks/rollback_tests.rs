@@ -507,19 +507,20 @@ fn a_follower_keeps_no_commit_index_of_another_history(prove: Proof) {
     /// Returns the leader and the follower, unless another node or term has won the second election.
     fn try_to_lead_twice(delay: u32) -> Option<(Operator, usize, usize)> {
         let mut it = cluster(3, 0, &[]);
-        let [old, leader, follower] = it.leader_first();
-        it.kill(follower);
+        // The former leader is the follower, because after a restart it would always be the first to campaign.
+        let [follower, a, b] = it.leader_first();
         it.run_for(delay * 20 * MS);
-        it.copy_volumes(&[old, leader]);
+        it.kill(follower);
+        it.copy_volumes(&[a, b]);
         it.run_for(10 * SECOND);
-        it.fail_over_to(leader);
+        let (leader, other) = if it.view(a)?.is_leader { (a, b) } else { (b, a) };
         let term = it.view(leader)?.term;
 
         it.start(follower);
         it.run_in_small_steps_until(|it| it.view(follower).is_some_and(|view| view.term == term));
-        it.revert_to_last_copies(&[old, leader]);
+        it.revert_to_last_copies(&[leader, other]);
         it.cut_off(&[follower], true);
-        it.restart(&[old, leader]);
+        it.restart(&[leader, other]);
         it.next_write(leader);
         it.view(leader)
             .is_some_and(|view| view.is_leader && view.term == term)
