@@ -564,6 +564,8 @@ ParkedWithOtherClient,
 LearnerAheadOfOnlyVoter,
 /// Recovering voters keep waiting for a leader that has stepped down, after rejecting its leadership transfer (R8).
     RecoveringVotersAwaitOldLeader,
+    /// A recovering voter waits for the voters that a log older than its own names, although they have been removed.
+    RecoveringVotersAwaitRemovedNode,
     /// Two elements that have a key in common are executed in different tasks (R120).
     TasksShareKey,
     /// The changes of a parallel element keep the versions of its scratch keyspace (R121).

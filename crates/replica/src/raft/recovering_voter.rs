@@ -42,6 +42,14 @@
 //! the set stops growing. Membership entries are fsynced before they are acknowledged, regardless of `appendfsync` (`log_storage.rs`). So a
 //! majority of each committed membership's voters knows the next membership, and following that chain leads to the latest one.
 //!
+//! A response whose log ends before that of the polling node adds no voters, because it may name nodes that have been removed since. The
+//! argument above needs only the floor of Z. Its chain starts at its own last membership, and a membership that was committed after that one
+//! and is needed to find *e* is only in longer logs.
+//!
+//! A former voter requests a vote only from a node that still lists it as a voter (`network.rs`), so a node polls each candidate that it has
+//! voted for. A leader that is no longer a voter is not polled, until it has transferred its leadership. A write that it commits while a
+//! majority of the voters is recovering can be lost, like the other writes of the second before their crash.
+//!
 //! A single voter is a majority by itself: if its disk loses even fsynced data, no other voter could notice. So with one voter all members
 //! must respond, because every new voter was a member first. The remaining risk is that several disks lose fsynced data that includes the
 //! same membership change. A single voter replicates only durable entries (`log_storage.rs`), so a learner never has the longest log.
@@ -121,13 +129,17 @@ pub(crate) enum NoFloor {
     OnlyVoterDistrusted,
 }
 
-/// The nodes that must respond, given the responses so far.
-pub(crate) fn required(round: &Round) -> BTreeSet<NodeId> {
-    let voters: BTreeSet<NodeId> = round.values().flat_map(|s| s.voters.iter().flatten()).copied().collect();
+/// The nodes that must respond to node `me`, given the responses so far, which include its own.
+pub(crate) fn required(me: NodeId, round: &Round) -> BTreeSet<NodeId> {
+    // An older log may name nodes that have been removed and never respond.
+    let oldest = if is_injected(Bug::RecoveringVotersAwaitRemovedNode) { None } else { round[&me].last };
+    let current = || round.values().filter(|status| status.last >= oldest);
+
+    let voters: BTreeSet<NodeId> = current().flat_map(|s| s.voters.iter().flatten()).copied().collect();
     if voters.len() > 1 {
         return voters;
     }
-    let members = round.values().flat_map(|s| s.members.iter()).copied();
+    let members = current().flat_map(|s| s.members.iter()).copied();
     voters.into_iter().chain(members).collect()
 }
 
@@ -347,7 +359,8 @@ impl Consensus {
         let own = log_status(&self.raft, self.identity.run(), trust).await.ok_or_else(|| vec![me])?;
         let mut round = Round::from([(me, own)]);
         loop {
-            let missing: Vec<_> = required(&round).into_iter().filter(|id| !round.contains_key(id)).collect();
+            let missing: Vec<_> =
+                required(me, &round).into_iter().filter(|id| !round.contains_key(id)).collect();
             if missing.is_empty() {
                 return Ok(round);
             }
@@ -397,6 +410,8 @@ impl Consensus {
         trust.set_floor(Some(floor));
         let reaches = second[&me].last >= Some(floor.last);
         self.raft.runtime_config().elect(reaches);
+        // openraft's timer fires once for each deadline, and may have done so while elections were disabled.
+        let _is_stopping = self.raft.trigger().tick().await;
         logger.warn(format!(
             "a majority of the voters may have lost log entries, and all voters have responded: the longest log wins. It is on node \
              {} and ends at entry {} of term {}{}",
@@ -556,25 +571,41 @@ mod tests {
     #[test]
     fn voters_that_only_another_log_knows_must_answer_too() {
         let mut round = Round::from([(1, node(1, 2, 10, UNSYNCED))]);
-        assert_eq!(required(&round), BTreeSet::from([1, 2, 3]));
+        assert_eq!(required(1, &round), BTreeSet::from([1, 2, 3]));
         let mut newer = node(1, 2, 11, UNSYNCED);
         newer.voters = vec![BTreeSet::from([1, 2, 3]), BTreeSet::from([2, 3, 4])];
         round.insert(2, newer);
-        assert_eq!(required(&round), BTreeSet::from([1, 2, 3, 4]));
+        assert_eq!(required(1, &round), BTreeSet::from([1, 2, 3, 4]));
+    }
+
+    #[test]
+    fn a_node_that_only_an_older_log_names_need_not_answer() {
+        let membership = |index, voters: &[NodeId], members: &[NodeId]| LogStatus {
+            voters: vec![voters.iter().copied().collect()],
+            members: members.iter().copied().collect(),
+            ..node(1, 2, index, UNSYNCED)
+        };
+        // Node 1 has been removed. The new learner 3 has only the first entry, and the learner 4 has not responded yet.
+        let mut round = Round::from([(2, membership(10, &[2], &[2, 3, 4])), (3, membership(0, &[1], &[1]))]);
+        assert_eq!(required(2, &round), BTreeSet::from([2, 3, 4]));
+
+        // A longer log may have a membership that node 2 has lost.
+        round.insert(4, membership(11, &[2, 5], &[2, 3, 4, 5]));
+        assert_eq!(required(2, &round), BTreeSet::from([2, 5]));
     }
 
     #[test]
     fn an_only_voter_asks_all_members_and_others_do_not() {
         let mut only = node(1, 2, 10, UNSYNCED);
         only.voters = vec![BTreeSet::from([1])];
-        assert_eq!(required(&Round::from([(1, only.clone())])), BTreeSet::from([1, 2, 3]));
+        assert_eq!(required(1, &Round::from([(1, only.clone())])), BTreeSet::from([1, 2, 3]));
         only.members = BTreeSet::from([1]);
         let alone = Round::from([(1, only)]);
-        assert_eq!(required(&alone), BTreeSet::from([1]));
+        assert_eq!(required(1, &alone), BTreeSet::from([1]));
         assert_eq!(floor(1, &alone, &alone).unwrap().holder, 1);
         let mut with_reader = three();
         with_reader.get_mut(&1).unwrap().members.insert(9);
-        assert_eq!(required(&with_reader), BTreeSet::from([1, 2, 3]));
+        assert_eq!(required(1, &with_reader), BTreeSet::from([1, 2, 3]));
     }
 
     #[test]

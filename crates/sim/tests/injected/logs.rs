@@ -202,6 +202,26 @@ fn killed_behind_the_rename(seed: u64) -> Vec<Violation> {
     lab.check_history(&[leader, other, killed])
 }
 
+/// One voter misses the removal of another, which is then switched off. All nodes lose power before that voter has caught up.
+fn power_loss_after_a_missed_removal(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 5, Settings::default().with("appendfsync", "everysec"));
+    let [leader, a, b, behind, removed] = lab.roles()[..] else { unreachable!("five nodes") };
+    lab.run_for(2 * SECOND);
+    lab.c.power_loss(behind);
+
+    let line = lab.connect(leader);
+    let reply = lab.call_unrecorded(line, &[b"QUORATE", b"NODE", b"REMOVE", removed.to_string().as_bytes()]);
+    assert!(reply.as_ref().is_some_and(|reply| reply.as_error().is_none()), "{reply:?}");
+    lab.c.crash(removed);
+    lab.run_for(2 * SECOND);
+
+    let remaining = [leader, a, b, behind];
+    [leader, a, b].into_iter().for_each(|n| lab.c.power_loss(n));
+    remaining.into_iter().for_each(|n| lab.c.start(n));
+    lab.run_for(5 * SECOND);
+    lab.write_on_each(&remaining, "k")
+}
+
 /// Two of five voters become learners. All nodes then restart, and forget that this change is committed.
 fn restart_after_a_demotion(seed: u64) -> Vec<Violation> {
     let mut lab = Lab::new(seed, 5, Settings::default());
@@ -228,6 +248,7 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::LearnerAheadOfOnlyVoter, only_voter_loses_power, 3),
     (Bug::LearnerAheadOfFsync, voters_lose_power_beside_a_learner, 12),
     (Bug::RecoveringVotersAwaitOldLeader, transfer_among_recovering_voters, 3),
+    (Bug::RecoveringVotersAwaitRemovedNode, power_loss_after_a_missed_removal, 1),
     (Bug::FormerVoterIsElected, restart_after_a_demotion, 8),
     (Bug::LogKeptForever, slow_follower, 1),
     (Bug::SnapshotRequestedOnce, snapshot_due_behind_a_slow_one, 1),
