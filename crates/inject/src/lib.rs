@@ -700,6 +700,8 @@ ProxyRepeatsWrites,
     ScrubberSkipsMissingFiles,
     /// A takeover reports success without a new timeline if the local log says that its region is the primary (R197).
     TakeoverTrustsLocalRole,
+    /// A takeover by the primary region starts no timeline if the present members of the other region follow it (R197).
+    TakeoverForgetsFormerMembers,
     /// A former voter requests the votes of nodes that know of its demotion.
     FormerVoterIsElected,
     /// A takeover counts a majority of the members in the local log, although other nodes know of later members (R197).

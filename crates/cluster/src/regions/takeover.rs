@@ -32,6 +32,8 @@ const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this much silence, the primary region may be serving without an arbiter, so only an operator can take over.
 const AUTOMATIC_SILENCE_MAX: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// Below this cluster version, a node may run a release that cannot join a fork, or be rolled back to one.
+const ALL_NODES_FORK_SINCE: u16 = 8;
 const UNDER_WAY: &str = "a takeover is already under way";
 const HEARS_LEADER: &str =
     "still hears from a leader: use QUORATE REGION SWITCH while the primary region works";
@@ -285,12 +287,23 @@ impl Cluster {
         };
         // This node may have learned just now that the other region was removed.
         check_known(&view, other)?;
+
         // A lease of the arbiter is no proof, because `quorate recover` does not ask the arbiter.
-        if data_nodes(&view, other).iter().all(follows) {
+        if data_nodes(&view, other).iter().all(follows) && !self.must_outlast_former_members(survey, &view) {
             return Ok(());
         }
         self.fork(survey, &[]).await?;
         self.until_fork_completes().await
+    }
+
+    /// Whether a node that is no longer a member may have taken over. No survey reaches it, so only a new timeline outlasts its return.
+    fn must_outlast_former_members(&self, survey: &Survey, view: &RaftView) -> bool {
+        if self.consensus().level() < ALL_NODES_FORK_SINCE || is_injected(Bug::TakeoverForgetsFormerMembers) {
+            return false;
+        }
+        let has_replaced_cluster = !survey.own.timeline().lineage.predecessors.is_empty();
+        let ever_listed = self.consensus().identity().reserved_ids();
+        has_replaced_cluster || ever_listed.iter().any(|id| !view.members.contains_key(id))
     }
 
     /// Ends this node's promise if the attempt has ended without starting its timeline.

@@ -66,6 +66,7 @@ proofs! {
     a_repair_does_not_cut_off_another_history,
     the_arbiter_stops_a_copy_from_before_the_standby_joined,
     a_majority_from_before_a_recovery_is_fenced_again,
+    a_takeover_outlasts_that_of_a_former_member,
     a_stopped_node_stops_without_being_told_again,
     a_node_that_is_set_aside_has_dropped_no_write,
 }
@@ -929,6 +930,35 @@ fn a_majority_from_before_a_recovery_is_fenced_again(prove: Proof) {
         });
     };
     prove(scenario, &[Bug::RecoveryFencesNobody]);
+}
+
+fn a_takeover_outlasts_that_of_a_former_member(prove: Proof) {
+    let scenario = || {
+        // West takes over, and replaces the only node of east.
+        let mut it = cluster(1, 1, &[]);
+        it.kill(0);
+        it.run_for(2 * SECOND);
+        it.call(1, "QUORATE REGION TAKEOVER east").expect("east is down");
+        it.call(1, "QUORATE NODE REMOVE 1").expect("west is the primary region");
+        it.join(EAST, 1, 1);
+        it.run_for(5 * SECOND);
+
+        // The former node starts a later timeline that no member sees.
+        it.cut_off(&[0], true);
+        it.start(0);
+        it.run_for(2 * SECOND);
+        it.call(0, "QUORATE REGION TAKEOVER west").expect("it cannot reach west");
+        it.kill(0);
+        it.cut_off(&[], true);
+        it.run_for(2 * SECOND);
+
+        it.call(1, "QUORATE REGION TAKEOVER east").expect("west serves");
+        let write = it.next_write(1);
+        it.start(0);
+        it.run_for(10 * SECOND);
+        it.assert_has_write(1, write);
+    };
+    prove(scenario, &[Bug::TakeoverForgetsFormerMembers]);
 }
 
 fn a_stopped_node_stops_without_being_told_again(prove: Proof) {
