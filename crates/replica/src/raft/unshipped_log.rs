@@ -148,11 +148,21 @@ impl Consensus {
         download.await.map_err(io::Error::other)?
     }
 
+    /// Like [`Self::shipped`]. A node that has just joined or restarted has heard no announcement yet, and asks the voters.
+    async fn shipped_as_voters_know(&self) -> Option<u64> {
+        if let Some(shipped) = self.shipped() {
+            return Some(shipped);
+        }
+        let reports: Vec<_> = self.ask_about(0, self.view().voters, REQUEST_TIMEOUT).collect().await;
+        reports.into_iter().flatten().filter_map(|(_, report)| report.shipped).max()
+    }
+
     /// Whether the leader should wait before it changes the voters to these, because only a voter that would leave has the unshipped log.
     pub async fn move_waits_for_backups(&self, voters: &[NodeId]) -> bool {
-        let Some(shipped) = self.shipped().filter(|_| !is_injected(Bug::MoveDropsUnshippedLog)) else {
+        if is_injected(Bug::MoveDropsUnshippedLog) {
             return false;
-        };
+        }
+        let Some(shipped) = self.shipped_as_voters_know().await else { return false };
         let has_log = async |members: Vec<NodeId>| {
             let reports = self.ask_about(shipped, members, REQUEST_TIMEOUT);
             reports.any(|report| async move { report.is_some_and(|(_, report)| report.continues) }).await
@@ -195,6 +205,7 @@ impl RpcServer {
             continues: term_at(&self.log, self.shard, index).is_some(),
             has_entry: self.log.term_and_checksum(self.shard, index).is_some(),
             digest: self.digests.at(index),
+            shipped: *self.shipping.shipped.lock().expect("not poisoned"),
         }
     }
 

@@ -431,6 +431,8 @@ pub(crate) struct PositionReport {
     pub(crate) has_entry: bool,
     /// The running digest.
     pub(crate) digest: Option<u64>,
+    /// The last entry that is in the backup location, as far as the replica has heard.
+    pub(crate) shipped: Option<u64>,
 }
 
 /// The leader's response to a read index request.
