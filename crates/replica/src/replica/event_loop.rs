@@ -234,11 +234,14 @@ impl Replica {
     }
 
     async fn apply_entries(&self, mut entries: VecDeque<CommittedEntry>) -> io::Result<()> {
-        let _lock = if entries.is_empty() { None } else { Some(self.lock_keyspace().await) };
+        // A job that the executor has queued runs even if this future is dropped, as when the node reopens its logs. So it shares the lock.
+        let lock = if entries.is_empty() { None } else { Some(Rc::new(self.lock_keyspace().await)) };
         let executor = self.shared.inner.borrow().options.executor.clone();
         if self.is_non_hosting() {
             let this = self.clone();
+            let lock = lock.clone();
             let catch_up = move || {
+                let _lock = lock;
                 entries
                     .into_iter()
                     .filter_map(|entry| this.apply_as_non_hosting(entry).transpose())
@@ -248,7 +251,12 @@ impl Replica {
         }
         loop {
             let this = self.clone();
-            let (rest, pause) = on_executor(&*executor, move || this.apply_and_read(entries)).await;
+            let lock = lock.clone();
+            let apply = move || {
+                let _lock = lock;
+                this.apply_and_read(entries)
+            };
+            let (rest, pause) = on_executor(&*executor, apply).await;
             match pause? {
                 Duration::ZERO => return Ok(()),
                 pause => clock::sleep(pause).await,
