@@ -877,8 +877,7 @@ impl Replica {
         self.note_clock(&mut self.shared.inner.borrow_mut());
     }
 
-    /// Runs `f` on the executor.
-    /// Calls `f` outside the event loop, where it may be slow.
+    /// Calls `f` on the executor, outside the event loop, where it may be slow.
     pub async fn on_executor<R: 'static>(&self, f: impl FnOnce() -> R + 'static) -> R {
         let executor = self.shared.inner.borrow().options.executor.clone();
         on_executor(&*executor, f).await

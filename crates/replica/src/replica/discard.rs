@@ -10,6 +10,7 @@ use quorate_keyspace::batch::parse_header;
 use quorate_keyspace::discard::{ReducedEntry, without_elements};
 use tokio::sync::oneshot;
 
+use super::executor::on_executor_locked;
 use super::{Inner, Replica};
 use crate::discard::agreement::{EntryState, Hold, Step};
 use crate::discard::{Place, RUNBOOK, RequestId, entry_name};
@@ -156,9 +157,11 @@ impl Replica {
         discards.store_promise(Some(Promise { index, seed, is_agreed: true }))?;
 
         let (this, payload, discarded) = (self.clone(), payload.clone(), places.clone());
-        let lock = self.lock_keyspace().await;
-        let commands = self.on_executor(move || this.apply_without(entry, &payload, &discarded)).await?;
+        let apply = move || this.apply_without(entry, &payload, &discarded);
+        let executor = self.shared.inner.borrow().options.executor.clone();
+        let (lock, commands) = on_executor_locked(&*executor, self.lock_keyspace().await, apply).await;
         drop(lock);
+        let commands = commands?;
 
         let path = consensus.identity.dir().join(format!("discarded-{shard}-{index}.resp"));
         consensus.env.disk.run(write_atomically(path.clone(), commands.into()))?;

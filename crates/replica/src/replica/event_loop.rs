@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 
 use quorate_keyspace::Victim;
 
-use super::executor::on_executor;
+use super::executor::{on_executor, on_executor_locked};
 use super::stall_detection::{Notice, StallDetector};
 use super::{Inner, InternalClient, Milestone, Replica, usage_seed};
 use crate::client::Client;
@@ -234,34 +234,30 @@ impl Replica {
     }
 
     async fn apply_entries(&self, mut entries: VecDeque<CommittedEntry>) -> io::Result<()> {
-        // A job that the executor has queued runs even if this future is dropped, as when the node reopens its logs. So it shares the lock.
-        let lock = if entries.is_empty() { None } else { Some(Rc::new(self.lock_keyspace().await)) };
+        let mut lock = if entries.is_empty() { None } else { Some(self.lock_keyspace().await) };
         let executor = self.shared.inner.borrow().options.executor.clone();
         if self.is_non_hosting() {
             let this = self.clone();
-            let lock = lock.clone();
             let catch_up = move || {
-                let _lock = lock;
                 entries
                     .into_iter()
                     .filter_map(|entry| this.apply_as_non_hosting(entry).transpose())
                     .collect::<io::Result<_>>()
             };
-            entries = on_executor(&*executor, catch_up).await?;
+            let rest;
+            (lock, rest) = on_executor_locked(&*executor, lock, catch_up).await;
+            entries = rest?;
         }
+
         loop {
             let this = self.clone();
-            let lock = lock.clone();
-            let apply = move || {
-                let _lock = lock;
-                this.apply_and_read(entries)
-            };
-            let (rest, pause) = on_executor(&*executor, apply).await;
+            let apply = move || this.apply_and_read(entries);
+            let pause;
+            (lock, (entries, pause)) = on_executor_locked(&*executor, lock, apply).await;
             match pause? {
                 Duration::ZERO => return Ok(()),
                 pause => clock::sleep(pause).await,
             }
-            entries = rest;
         }
     }
 

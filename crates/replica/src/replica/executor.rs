@@ -42,3 +42,46 @@ pub async fn on_executor<T: 'static>(executor: &dyn Executor, f: impl FnOnce() -
     executor.run(Box::new(move || *place.borrow_mut() = Some(f()))).await;
     result.take().expect("an executor runs all its work")
 }
+
+/// Like [`on_executor`], for an `f` that needs a lock. Returns the lock with the result.
+///
+/// Queued work runs even if its caller is cancelled, as when the node reopens its logs. So the work owns the lock, not the caller.
+pub(super) async fn on_executor_locked<L: 'static, T: 'static>(
+    executor: &dyn Executor,
+    lock: L,
+    f: impl FnOnce() -> T + 'static,
+) -> (L, T) {
+    on_executor(executor, move || (lock, f())).await
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use futures_util::FutureExt;
+    use tokio::sync::Mutex;
+
+    use super::*;
+
+    /// Leaves the work to the test.
+    #[derive(Default)]
+    struct Queue(RefCell<Option<Work>>);
+
+    impl Executor for Queue {
+        fn run(&self, work: Work) -> Pin<Box<dyn Future<Output = ()> + '_>> {
+            self.0.replace(Some(work));
+            Box::pin(std::future::pending())
+        }
+    }
+
+    #[test]
+    fn the_work_of_a_cancelled_caller_runs_under_its_lock() {
+        let (queue, mutex) = (Queue::default(), Arc::new(Mutex::new(())));
+        let (lock, watched) = (mutex.clone().try_lock_owned().unwrap(), mutex.clone());
+        let work = move || assert!(watched.try_lock().is_err());
+        assert!(on_executor_locked(&queue, lock, work).now_or_never().is_none());
+
+        queue.0.take().expect("the work is queued")();
+        assert!(mutex.try_lock().is_ok());
+    }
+}
