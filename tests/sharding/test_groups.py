@@ -41,7 +41,18 @@ def six(make_cluster):
     wait_groups(cluster.nodes[0], 2)
     cluster.nodes[0].call("MSET", *(word for key in KEYS for word in (key, key)))
     cluster.wait_caught_up()
+    # Tests kill the nodes next, and count their copies. A node deletes a replica only after it has lost its vote there.
+    for log, hosts in groups(cluster.nodes[0]).items():
+        others = [node for node in cluster.nodes if node.number not in hosts]
+        eventually(lambda log=log, others=others: all(has_dropped(node, log) for node in others), f"only its group has log {log}")
+    # A read waits until the local replica has the write.
+    assert [node.ask("DBSIZE") for node in cluster.nodes] == [len(KEYS)] * 6
     return cluster
+
+
+def has_dropped(node, log):
+    text = node.log()
+    return text.rfind(f"other nodes serve it shard={log}") > text.rfind(f"now hosts the shard shard={log}")
 
 
 def losable(cluster):
