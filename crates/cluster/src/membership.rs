@@ -588,8 +588,8 @@ impl Inner {
         if !self.has_applied_earlier_terms(&view) || self.consensus().identity().is_witness() {
             return Ok(());
         }
-        if view.is_standby(self.consensus().identity().node_id()) {
-            // A switchover has changed the voters. If it is this leader's own, it holds the lock.
+        if !view.voters.contains(&self.consensus().identity().node_id()) {
+            // A leader without a vote accepts no writes. If its own switchover has changed the voters, that holds the lock.
             if let Ok(_one) = self.change_lock.try_lock() {
                 self.transfer(None).await;
             }

@@ -704,6 +704,8 @@ ProxyRepeatsWrites,
     TakeoverForgetsFormerMembers,
     /// A former voter requests the votes of nodes that know of its demotion.
     FormerVoterIsElected,
+    /// A leader that is no longer a voter appends writes, although recovering voters do not poll it.
+    FormerVoterProposes,
     /// A takeover counts a majority of the members in the local log, although other nodes know of later members (R197).
     TakeoverTrustsLocalMembers,
     /// The arbiter lets a region remove the standby although the standby has taken over (R197).
@@ -714,6 +716,8 @@ ProxyRepeatsWrites,
     BackupReadsOneReplica,
     /// The last replica that has the unshipped log of a shard moves without waiting for the backups.
     MoveDropsUnshippedLog,
+    /// A leader that has not heard how far the log is shipped moves replicas without asking the voters.
+    NewLeaderIgnoresBackups,
     /// A restore applies an archived log file that follows another history.
     RestoreJoinsHistories,
     /// Nodes that return after a forced recovery keep serving although they reach the recovered cluster (R194).

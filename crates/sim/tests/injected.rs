@@ -245,6 +245,7 @@ subjects! {
         // A leader would overwrite the committed entries of another.
         Bug::FencedRegionElects => Promise::OneWriter,
         Bug::BacklogPurged => Promise::Heals,
+        Bug::FormerVoterProposes => Promise::NoLostAck,
         _ => Promise::HonestRpo,
     };
     timelines: timelines::SCENARIOS, |bug| match bug {

@@ -24,12 +24,11 @@ impl Cluster {
         if !view.is_leader || view.joint {
             return;
         }
-        if self.should_step_down() || !first.voters.contains(&me) {
-            let least = if view.voters.contains(&me) && !self.is_witness() {
-                LeaderFitness::Far
-            } else {
-                LeaderFitness::Unwilling
-            };
+        // A leader without a vote accepts no writes.
+        let is_voter = view.voters.contains(&me);
+        if self.should_step_down() || !is_voter || !first.voters.contains(&me) {
+            let least =
+                if is_voter && !self.is_witness() { LeaderFitness::Far } else { LeaderFitness::Unwilling };
             return self.transfer_to_fittest(shard, least).await;
         }
         let preferred = self.inner.preferred_leader(shard);

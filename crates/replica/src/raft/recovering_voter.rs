@@ -47,8 +47,8 @@
 //! and is needed to find *e* is only in longer logs.
 //!
 //! A former voter requests a vote only from a node that still lists it as a voter (`network.rs`), so a node polls each candidate that it has
-//! voted for. A leader that is no longer a voter is not polled, until it has transferred its leadership. A write that it commits while a
-//! majority of the voters is recovering can be lost, like the other writes of the second before their crash.
+//! voted for. A leader that is no longer a voter is not polled, so it proposes no writes (`consensus/proposer.rs`). All its writes precede
+//! the entry that demotes it. If Z has that entry, it has *e* too. Otherwise Z polls L.
 //!
 //! A single voter is a majority by itself: if its disk loses even fsynced data, no other voter could notice. So with one voter all members
 //! must respond, because every new voter was a member first. The remaining risk is that several disks lose fsynced data that includes the

@@ -153,6 +153,10 @@ impl Consensus {
         if let Some(shipped) = self.shipped() {
             return Some(shipped);
         }
+        if is_injected(Bug::NewLeaderIgnoresBackups) {
+            return None;
+        }
+
         let reports: Vec<_> = self.ask_about(0, self.view().voters, REQUEST_TIMEOUT).collect().await;
         reports.into_iter().flatten().filter_map(|(_, report)| report.shipped).max()
     }

@@ -147,6 +147,37 @@ fn lengthen_log(regions: &mut TwoRegions) {
     }
 }
 
+/// Clients write through a switchover. The leader must not append their writes after the entry that ends its vote.
+fn writes_during_a_switchover(seed: u64) -> Vec<Violation> {
+    let mut regions = TwoRegions::new(seed, false, 50 * MS, Settings::default());
+    regions.run_for(2 * SECOND);
+    let leader = regions.c.leader().expect("there is a leader");
+    let mut operator = regions.c.connect(leader);
+    operator.send(&[b"QUORATE", b"REGION", b"SWITCH", b"west"]);
+
+    let mut writers = Vec::new();
+    let mut ends = std::collections::BTreeSet::new();
+    while let Some(view) = regions.c.view(leader).filter(|view| view.is_leader) {
+        assert!(writers.len() < 500, "the switchover ends{}", regions.c.describe());
+        if !view.voters.contains(&(leader as u64)) {
+            ends.insert(view.last);
+        }
+        let mut writer = regions.c.connect(EAST.1[writers.len() % 3]);
+        writer.send(&[b"INCR", b"during"]);
+        writers.push(writer);
+        regions.run_for(5 * MS);
+    }
+    assert!(!ends.is_empty(), "the leader has led without a vote");
+    if ends.len() > 1 {
+        return vec![Violation { promise: Promise::NoLostAck, what: format!("a learner appends: {ends:?}") }];
+    }
+
+    // The refused writes are sent again, and apply once.
+    regions.run_for(3 * SECOND);
+    assert_eq!(regions.insist(4, &["INCRBY", "during", "0"]).as_int(), Some(writers.len() as i64));
+    regions.finish()
+}
+
 /// Only east has the entry that ends a switchover when all nodes restart. West needs its votes, and has the shorter logs.
 #[test]
 fn former_voters_complete_the_switchover_that_only_they_know() {
@@ -195,6 +226,7 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::FencedRegionElects, returns_without_leader, 2),
     (Bug::RegionLeaseIgnored, primary_is_isolated, 1),
     (Bug::TakeoverIgnoresLag, standby_is_stale, 1),
+    (Bug::FormerVoterProposes, writes_during_a_switchover, 1),
     (Bug::BacklogPurged, standby_is_away, 1),
 ];
 

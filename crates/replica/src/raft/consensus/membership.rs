@@ -72,6 +72,14 @@ impl Consensus {
         }
     }
 
+    /// Whether this node has no vote once the membership change in progress, if any, is complete.
+    pub(super) fn is_demoted(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let voters = metrics.membership_config.membership().voter_sets().last();
+        voters.is_some_and(|voters| !voters.contains(&self.identity.node_id()))
+    }
+
     /// Removes a learner.
     pub fn remove_learner(&self, id: NodeId) -> BoxFuture<'_, Result<(), String>> {
         self.change_membership(MembershipChange::RemoveLearner(id))

@@ -8,6 +8,7 @@ use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::ClientWriteError;
 use quorate_env::Env;
 use quorate_env::net::BoxFuture;
+use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::MemoryStamp;
 use quorate_keyspace::batch::{self, BatchBuilder, Header};
 use quorate_keyspace::level;
@@ -38,6 +39,8 @@ pub(crate) struct Proposer {
     pub(crate) few_replicas: Arc<AtomicBool>,
     /// The cluster version at the replica's applied index.
     pub(crate) level: Arc<AtomicU16>,
+    /// Whether the last membership in this node's log demotes it, or has done so.
+    pub(super) is_demoted: Arc<AtomicBool>,
     freshness: Arc<ReadFreshness>,
     /// Keeps this node's own proposals in order.
     order_lock: Arc<tokio::sync::Mutex<()>>,
@@ -62,6 +65,7 @@ impl Proposer {
             memory: Arc::default(),
             few_replicas: Arc::default(),
             level: Arc::new(level::OLDEST.into()),
+            is_demoted: Arc::default(),
             freshness,
             order_lock: Arc::default(),
             region_lease,
@@ -81,16 +85,27 @@ impl Proposer {
         ))
     }
 
+    /// The conditions for a new entry that openraft does not check.
+    fn may_propose(&self) -> bool {
+        let floor = self.identity.proposal_floor();
+        let predates_fork = floor > 0 && self.raft.metrics().borrow_watched().current_term < floor;
+
+        // Recovering voters do not poll a former voter, so they could elect a leader without an entry that it commits. The refusal starts
+        // with the joint configuration, a whole round trip before the entry that ends the vote. So no batch can follow that entry.
+        let is_demoted = self.is_demoted.load(Ordering::Relaxed) && !is_injected(Bug::FormerVoterProposes);
+
+        !predates_fork && !is_demoted && self.region_lease.is_valid()
+    }
+
     /// Proposes a batch that already carries the leader's timestamp and seed. Calls `on_refused` if the batch was rejected before the
     /// append, in which case it is certainly not applied.
     async fn propose(&self, batch: Bytes, on_refused: impl FnOnce() + Send + 'static) {
         let mut batch = Batch::new(batch);
         batch.compute_checksum().await;
-        let floor = self.identity.proposal_floor();
-        let predates_fork = floor > 0 && self.raft.metrics().borrow_watched().current_term < floor;
-        if predates_fork || !self.region_lease.is_valid() {
+        if !self.may_propose() {
             return on_refused();
         }
+
         let responder = Responder::new(move |result| {
             if let Err(ClientWriteError::ForwardToLeader(_)) = result {
                 on_refused();

@@ -118,6 +118,7 @@ impl Consensus {
         }
         self.history.set_membership(self.membership_index(), &view.voters);
         self.leadership.is_voter.store(view.voters.contains(&self.identity.node_id()), Ordering::Relaxed);
+        self.proposer.is_demoted.store(self.is_demoted(), Ordering::Relaxed);
         let is_alone = view.voters == [self.identity.node_id()];
         alone.store(is_alone, Ordering::Relaxed);
         // The membership of the other shards follows that of shard 0.

@@ -104,6 +104,11 @@ fn gaps_after_replacing_all_nodes() -> Vec<String> {
         // Fresh snapshots leave the new replicas without the earlier log.
         (0..3 + n).for_each(|n| drop(operator.call(n, "SAVE")));
         operator.join(EAST, 1, 2);
+        if n == 2 {
+            // The nodes that stay forget how far the log is shipped, so only the last replica with that log knows it.
+            (3..6).for_each(|n| operator.kill(n));
+            (3..6).for_each(|n| operator.start(n));
+        }
         let is_drained = drain(&mut operator, n);
         // The last replica with the unshipped log should wait.
         assert!(is_drained || n == 2, "{}", operator.describe());
@@ -131,7 +136,7 @@ fn backups_have_no_gap_when_all_nodes_are_replaced() {
 #[test]
 #[ignore = "extended"]
 fn a_gap_after_a_move_is_caught() {
-    for bug in [Bug::BackupReadsOneReplica, Bug::MoveDropsUnshippedLog] {
+    for bug in [Bug::BackupReadsOneReplica, Bug::MoveDropsUnshippedLog, Bug::NewLeaderIgnoresBackups] {
         let _injected = inject(Some(bug));
         assert_ne!(gaps_after_replacing_all_nodes(), [""; 0], "{bug:?}");
     }
