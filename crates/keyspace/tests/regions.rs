@@ -34,7 +34,7 @@ fn concurrently(before: &str, east: &str, west: &str) -> Group {
 /// The examples of the manual's table of merge rules. Each row has: before, east, west, read, reply, conflict.
 #[test]
 pub(crate) fn the_merge_rules_of_the_manual_hold() {
-    let manual = include_str!("../../../docs/guides/active-active.md");
+    let manual = include_str!("../../../docs/reference/active-active.md");
     let table = manual.lines().skip_while(|line| !line.starts_with("| Data | Rule |")).skip(2);
     let rows = Vec::from_iter(table.take_while(|line| line.starts_with('|')));
     assert!(rows.len() > 20);

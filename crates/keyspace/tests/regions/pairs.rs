@@ -451,7 +451,7 @@ fn no_pair_of_document_or_filter_writes_loses_one_unlisted() {
 
 #[test]
 fn the_manual_has_the_merge_rule_of_every_write() {
-    let manual = include_str!("../../../../docs/guides/active-active.md");
+    let manual = include_str!("../../../../docs/reference/active-active.md");
     let covered = |command: &Command| {
         is_generic(command) || TYPES.iter().any(|(families, _)| families.contains(&command.group))
     };
@@ -472,8 +472,8 @@ fn the_manual_has_the_merge_rule_of_every_write() {
         let names = BTreeSet::from_iter(
             commands.iter().map(|(command, _)| command.name.replace('|', " ").to_uppercase()),
         );
-        format!("| {title} | `{}` |", Vec::from_iter(names).join("`, `"))
+        format!("- **{title}:** `{}`.", Vec::from_iter(names).join("`, `"))
     };
     let rows = titles.map(row).join("\n");
-    assert!(manual.contains(&rows), "the guide needs these rows:\n{rows}");
+    assert!(manual.contains(&rows), "the manual needs these lines:\n{rows}");
 }
