@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 import redis
 import runbook_page
-from backups import KEY_PAIRS, run, ship
+from backups import KEY_PAIRS, ship
 from cluster import HTTP_OFFSET, REPOSITORY, SHARDS, binary, eventually
 from fatal_requests import ENDLESS, FATAL, STEPS_MAX, crash_loop, named_request
 from load import Load
@@ -22,7 +22,7 @@ from resp_client import ErrorReply, as_map
 from runbook import PAGES, Runbook, group
 from runbook_hosts import DATA_DIRECTORY, Hosts
 from test_backup import now
-from two_regions import confirmed, regions
+from two_regions import confirmed, order, regions
 
 # Pages whose commands need a package or Helm: test_debian_recipe.py and test_kubernetes.py execute them.
 ELSEWHERE = {"operations/install.md", "operations/kubernetes.md"}
@@ -403,13 +403,36 @@ def region_failure(page):
 
 @scenario("operations/lost-writes.md")
 def lost_writes(page):
-    (node,) = page.start_cluster(1)
-    point = f"{node.digest()[0] + 1}:1"
-    fill(node)
-    node.terminate()
-    code, text = run("recover", "--data-dir", page.hosts.path(DATA_DIRECTORY), "--accept-loss", "--yes", "--before", point)
-    assert code == 0, text
-    assert "whole: 501 keys" in page.step("quorate restore")
+    hosts = page.hosts
+    hosts.install(4, "region=west")
+    west = hosts.start_service(4, "--found").wait_ready()
+    hosts.install(1, "region=east")
+    east = hosts.start_service(1, f"--follow 10.0.0.4:6379 --cluster-secret-file ../4{DATA_DIRECTORY}/cluster-secret").wait_ready()
+    confirmed(west, "MSET", "balance", 100, "visits", 1)
+
+    # The standby misses three writes, takes over, and changes two of their keys.
+    east.kill()
+    west.call("SET", "greeting", "hello")
+    with west.connect() as connection:
+        connection.pipeline([("WATCH", "balance"), ("MULTI",), ("SET", "balance", 101), ("EXEC",)])
+    west.call("INCR", "visits")
+    west.kill()
+    east.launch()
+    order(east, "TAKEOVER", "west")
+    east.wait_answers()
+    east.call("MSET", "balance", 1100, "visits", 10)
+    hosts.start_service(4).wait_ready()
+
+    page.host = 4
+    page.step("quorate status")
+    page.step("--list", exact=True)
+    page.step("--addr", status=1, exact=True)
+    page.section("Replay", exact=True)
+    assert east.call("MGET", "greeting", "balance", "visits") == [b"hello", b"1101", b"11"]
+
+    assert "whole: 3 keys" in page.step("quorate restore")
+    page.section("Clean up")
+    assert east.call("DBSIZE") == 3
 
 
 @scenario("operations/slot-migration.md")

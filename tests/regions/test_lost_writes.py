@@ -294,3 +294,15 @@ def test_a_removed_node_that_rejoins_keeps_its_data(make_cluster):
     node.restart()
     eventually(lambda: "dropped-1" in warnings(node), "the node warns of its old data")
     assert restored(make_cluster, node.folder / "dropped-1").call("GET", "k") == b"old"
+
+
+def test_a_rollback_keeps_the_data_that_it_drops(make_cluster):
+    (node,) = make_cluster().start(1).nodes
+    point = f"{node.digest()[0] + 1}:1"
+    node.call("SET", "k", "dropped")
+    node.terminate()
+
+    code, text = run("recover", "--data-dir", node.folder, "--accept-loss", "--yes", "--before", point)
+
+    assert code == 0, text
+    assert restored(make_cluster, node.folder / "dropped-1").call("GET", "k") == b"dropped"
