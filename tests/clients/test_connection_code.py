@@ -1,4 +1,4 @@
-"""The blocks under "Connection code" in docs/guides/clients.md run as printed, and their clients continue after the leader is killed.
+"""The blocks of docs/guides/clients.md and cluster-clients.md run as printed, and their clients continue after the leader is killed.
 
 Each block becomes part of a program that writes a key, prints `calm`, and waits for a line. It then retries a second write, and prints the
 first key.
@@ -20,6 +20,7 @@ pytestmark = [pytest.mark.extended, pytest.mark.slow_elections]
 
 HERE = Path(__file__).parent
 GUIDE = REPOSITORY / "docs/guides/clients.md"
+CLUSTER_GUIDE = REPOSITORY / "docs/guides/cluster-clients.md"
 # A program that takes longer hangs.
 LIMIT_S = 120
 
@@ -94,9 +95,9 @@ echo $client->get("before"), "\\n";
 }
 
 
-def block_of(library):
+def block_of(guide, library):
     """Its language and its code."""
-    section = GUIDE.read_text().partition(f"\n### {library}\n")[2].partition("\n#")[0]
+    section = guide.read_text().partition(f"\n### {library}\n")[2].partition("\n#")[0]
     (block,) = re.findall(r"^```(\w+)\n(.*?)^```", section, re.DOTALL | re.MULTILINE)
     return block
 
@@ -158,6 +159,31 @@ def command_for(request, tmp_path):
     return make
 
 
+def assert_survives_a_failover(block, cluster, command_for, single=None):
+    """`node1` is the leader. `single` takes the place of `proxy`, which is a follower by default."""
+    leader = cluster.leader()
+    follower, other = cluster.others(leader)
+    language, code = block
+    code = with_addresses(code, {"node1": leader.port, "node2": follower.port, "node3": other.port, "proxy": (single or follower).port})
+    command = command_for(language, PROGRAMS[language].replace("BLOCK", code))
+
+    with subprocess.Popen(command, cwd=HERE, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as program:
+        try:
+            assert select.select([program.stdout], [], [], LIMIT_S)[0] and program.stdout.readline() == "calm\n"
+            leader.kill()
+            printed, _ = program.communicate("killed\n", timeout=LIMIT_S)
+        finally:
+            program.kill()
+
+    assert (program.returncode, printed) == (0, "kept\n")
+    assert as_plain_client(follower, "GET", "after") == b"written"
+
+
+def as_plain_client(node, *command):
+    with node.connect() as connection:
+        return connection.pipeline([("QUORATE", "REDIRECT", "OFF"), command])[1]
+
+
 @pytest.mark.parametrize(
     ("library", "mode", "single_address"),
     [
@@ -171,20 +197,14 @@ def command_for(request, tmp_path):
 )
 def test_a_block_survives_a_failover(library, mode, single_address, make_cluster, start_proxy, command_for):  # noqa: F811
     cluster = make_cluster([f"announce-mode={mode}"]).start(3)
-    leader = cluster.leader()
-    follower, other = cluster.others(leader)
-    single = start_proxy(follower.port).wait_fit(cluster.nodes) if single_address == "proxy" else follower
-    language, code = block_of(library)
-    code = with_addresses(code, {"node1": leader.port, "node2": follower.port, "node3": other.port, "proxy": single.port})
-    command = command_for(language, PROGRAMS[language].replace("BLOCK", code))
+    follower, _ = cluster.others(cluster.leader())
+    proxy = start_proxy(follower.port).wait_fit(cluster.nodes) if single_address == "proxy" else None
 
-    with subprocess.Popen(command, cwd=HERE, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as program:
-        try:
-            assert select.select([program.stdout], [], [], LIMIT_S)[0] and program.stdout.readline() == "calm\n"
-            leader.kill()
-            printed, _ = program.communicate("killed\n", timeout=LIMIT_S)
-        finally:
-            program.kill()
+    assert_survives_a_failover(block_of(GUIDE, library), cluster, command_for, proxy)
 
-    assert (program.returncode, printed) == (0, "kept\n")
-    assert follower.call("GET", "after") == b"written"
+
+@pytest.mark.parametrize("library", ["redis-py", "ioredis", "node-redis", "go-redis", "valkey-glide"])
+def test_a_cluster_block_survives_a_failover(library, make_cluster, command_for):
+    cluster = make_cluster(["cluster-enabled=yes"]).start(3)
+
+    assert_survives_a_failover(block_of(CLUSTER_GUIDE, library), cluster, command_for)
