@@ -702,10 +702,14 @@ ProxyRepeatsWrites,
     TakeoverTrustsLocalRole,
     /// A takeover by the primary region starts no timeline if the present members of the other region follow it (R197).
     TakeoverForgetsFormerMembers,
-    /// A former voter requests the votes of nodes that know of its demotion.
+    /// A former voter requests the votes of nodes whose logs are as long as its own.
     FormerVoterIsElected,
+    /// A former voter with the longest log requests no vote from a node that knows of its demotion.
+    FormerVoterSkipsInformedVoters,
     /// A leader that is no longer a voter appends writes, although recovering voters do not poll it.
     FormerVoterProposes,
+    /// Under `everysec`, a new leader commits the entries of earlier terms without an fsync.
+    FirstEntryOfTermNotSynced,
     /// A takeover counts a majority of the members in the local log, although other nodes know of later members (R197).
     TakeoverTrustsLocalMembers,
     /// The arbiter lets a region remove the standby although the standby has taken over (R197).

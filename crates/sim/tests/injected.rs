@@ -82,6 +82,7 @@ fn catching_seed(bug: Bug) -> u64 {
         Bug::ExpiryInvalidatedLate | Bug::RecoveredShardKeepsLocks | Bug::SharedLockIgnored => 1,
         Bug::SkipFsync | Bug::CommitRecordNotSynced | Bug::VoidChosenByNumber | Bug::OldTermAccepted => 2,
         Bug::LearnerAheadOfFsync | Bug::NoLeaseMargin | Bug::FormerVoterIsElected => 3,
+        Bug::FirstEntryOfTermNotSynced => 3,
         Bug::FoundSnapshotNotSynced => 4,
         Bug::IgnoreFailedFsync => 8,
         Bug::SnapshotBeforeLog => 13,
@@ -267,7 +268,10 @@ subjects! {
     change_capture: change_capture::SCENARIOS, |_| Promise::NoLostAck;
     patterns: patterns::SCENARIOS, |_| Promise::Claims;
     high_latency: high_latency::SCENARIOS, |_| Promise::Heals;
-    logs: logs::SCENARIOS, |_| Promise::Heals;
+    logs: logs::SCENARIOS, |bug| match bug {
+        Bug::FirstEntryOfTermNotSynced => Promise::Linearizable,
+        _ => Promise::Heals,
+    };
     groups: groups::SCENARIOS, |bug| match bug {
         Bug::OnlyFirstLogIsChecked => Promise::NoLostAck,
         _ => Promise::Heals,

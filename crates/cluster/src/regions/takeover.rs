@@ -30,6 +30,7 @@ const SURVEY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the election on the new timeline may take.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this much silence, the primary region may be serving without an arbiter, so only an operator can take over.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const AUTOMATIC_SILENCE_MAX: Duration = Duration::from_secs(60);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Below this cluster version, a node may run a release that cannot join a fork, or be rolled back to one.
@@ -280,6 +281,8 @@ impl Cluster {
     /// Makes sure that this serving region stays the primary. The `other` one may have taken over without its knowledge (R197).
     async fn confirm_primary(&self, survey: &Survey, other: &str) -> Result<(), String> {
         survey.check_member()?;
+        self.until_applied().await?;
+
         let view = self.consensus().view();
         let follows = |id: &NodeId| {
             let timeline = survey.report_of(&view.members[id]).map(NodeReport::timeline);
@@ -294,6 +297,22 @@ impl Cluster {
         }
         self.fork(survey, &[]).await?;
         self.until_fork_completes().await
+    }
+
+    /// Waits until this node has applied the committed entries. A node that is loading knows neither the cluster version nor all former
+    /// members.
+    async fn until_applied(&self) -> Result<(), String> {
+        let (committed, began) = (self.consensus().view().committed, Instant::now());
+        while self.consensus().own_probe().applied < committed {
+            if began.elapsed() > APPLY_TIMEOUT {
+                return Err(
+                    "nothing was changed: this node is still applying its log. Run the command again"
+                        .to_owned(),
+                );
+            }
+            clock::sleep(RETRY_INTERVAL).await;
+        }
+        Ok(())
     }
 
     /// Whether a node that is no longer a member may have taken over. No survey reaches it, so only a new timeline outlasts its return.

@@ -82,14 +82,16 @@ impl Cluster {
     /// If this node leads the shard, transfers it to one of the fittest other voters.
     async fn transfer_to_fittest(&self, shard: &Consensus, least: LeaderFitness) {
         let (first, view) = (self.inner.target_view(shard), shard.view());
-        let stays = |id: &&NodeId| {
-            view.is_leader && **id != self.node_id() && first.voters.contains(id) && !first.is_witness(**id)
-        };
+        // A leader without a vote cannot wait for a successor that keeps its own.
+        let has_vote = view.voters.contains(&self.node_id());
+        let stays = |id: &NodeId| first.voters.contains(id) || !has_vote;
+        let can_succeed =
+            |id: &&NodeId| view.is_leader && **id != self.node_id() && stays(id) && !first.is_witness(**id);
         let ask = |id: &NodeId| {
             let (id, view) = (*id, &view);
             async move { (fitness(shard, view, id).await, id) }
         };
-        let answers = join_all(view.voters.iter().filter(stays).map(ask)).await;
+        let answers = join_all(view.voters.iter().filter(can_succeed).map(ask)).await;
         let best = answers.iter().map(|(fitness, _)| *fitness).fold(Some(least), Option::max);
         let fittest: Vec<_> =
             answers.iter().filter(|(fitness, _)| *fitness == best).map(|(_, id)| *id).collect();

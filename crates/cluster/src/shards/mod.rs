@@ -233,6 +233,11 @@ async fn reconcile(
     shard: &Consensus,
     verified: &mut VerifiedNodes,
 ) -> Option<Result<(), String>> {
+    // The shard accepts no writes until a leader without a vote has a successor. A step could delay that for a long time.
+    if !shard.view().voters.contains(&cluster.node_id()) {
+        return None;
+    }
+
     let copied = cluster.reconcile_replicas(shard, verified).await;
     if copied.as_ref().is_some_and(Result::is_ok) {
         return copied;

@@ -87,8 +87,8 @@ impl LogStorage {
     /// Appends entries and fsyncs them before they are acknowledged, regardless of `appendfsync`.
     ///
     /// Membership entries must survive a crash, because all voters are polled when too many have lost their log tails (see
-    /// [`super::recovering_voter`]). So must the entries of cross-shard transactions, or one shard would remember what another has lost
-    /// (R35).
+    /// [`super::recovering_voter`]). So must the first entry of a term, by which a leader that is not polled can commit earlier entries.
+    /// And so must the entries of cross-shard transactions, or one shard would remember what another has lost (R35).
     pub(crate) fn append_synced(
         &self,
         records: Vec<(quorate_log::Entry, Option<u32>)>,
@@ -139,8 +139,15 @@ pub(crate) async fn read_records(
 
 /// Whether a record must be fsynced before it is acknowledged, regardless of `appendfsync`.
 fn needs_fsync(record: &quorate_log::Entry) -> bool {
-    record.kind == EntryKind::Membership as u8
-        || record.kind == EntryKind::Batch as u8 && batch::is_synced(&record.payload)
+    if record.kind == EntryKind::Batch as u8 {
+        return batch::is_synced(&record.payload);
+    }
+
+    // The fsync of a term's first entry would hide the second bug, because it covers the truncation before that entry.
+    if is_injected(Bug::FirstEntryOfTermNotSynced) || is_injected(Bug::SnapshotBeforeLog) {
+        return record.kind == EntryKind::Membership as u8;
+    }
+    true
 }
 
 /// Converts a range to half-open bounds.

@@ -37,7 +37,7 @@ use crate::runtime::lazy_poll::LazyPoll;
 use crate::runtime::mpsc;
 use crate::snapshot::{Snapshot, SnapshotFile, SnapshotStore, Verifier};
 use crate::transport::history::exchanges_reports;
-use crate::transport::messages::{Request, Response, SnapshotHeader};
+use crate::transport::messages::{LogStatus, Request, Response, SnapshotHeader};
 use crate::transport::{Class, Connection, Peers, decode_append_reply, encode_append};
 use crate::types::{LogId, Member, NodeId, Role, SnapshotMeta, StoredMembership, TypeConfig, Vote};
 
@@ -189,18 +189,24 @@ impl PeerClient {
         self.history.dial_as_leader(&self.peers, self.target, Class::Log).await
     }
 
-    /// Fails if this node is no longer a voter, and the other node knows that.
+    /// Fails if this node is no longer a voter, and the other node does not need it as a leader. `last` is the end of this node's log.
     ///
-    /// A former voter campaigns until it knows that its demotion is committed, which a restart makes it forget. It must be able to win if it
-    /// alone has the entry of that demotion: the remaining voters then need its vote, and their logs are too short for it. But it may ask only
-    /// a node that lists it as a voter, because only such a node would poll it as a [recovering voter](super::recovering_voter).
-    async fn check_candidacy(&self) -> Rpc<()> {
+    /// A former voter campaigns until it knows that its demotion is committed, which a restart makes it forget. It must be able to win if
+    /// its log is the longest: the voters may need its vote, or have its log as their [floor](super::recovering_voter). Otherwise it would
+    /// only delay the election of a leader that accepts writes.
+    async fn check_candidacy(&self, last: Option<LogId>) -> Rpc<()> {
         if self.is_voter.load(Ordering::Relaxed) || is_injected(Bug::FormerVoterIsElected) {
             return Ok(());
         }
-        let me = self.peers.identity().node_id();
+
+        let is_needed = |other: &LogStatus| {
+            if is_injected(Bug::FormerVoterSkipsInformedVoters) {
+                return other.voters.iter().any(|set| set.contains(&self.peers.identity().node_id()));
+            }
+            other.last < last
+        };
         match self.call(Request::LogStatus).await? {
-            Response::LogStatus(status) if status.voters.iter().any(|set| set.contains(&me)) => Ok(()),
+            Response::LogStatus(status) if is_needed(&status) => Ok(()),
             Response::LogStatus(_) => Err(unreachable(&io::Error::other("this node is no longer a voter"))),
             other => Err(unexpected(other)),
         }
@@ -211,7 +217,7 @@ impl PeerClient {
         request: VoteRequest<TypeConfig>,
         is_pre_vote: bool,
     ) -> Rpc<VoteResponse<TypeConfig>> {
-        self.check_candidacy().await?;
+        self.check_candidacy(request.last_log_id).await?;
 
         // A pre-vote is for the next term.
         let own =

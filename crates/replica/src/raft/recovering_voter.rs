@@ -46,9 +46,12 @@
 //! argument above needs only the floor of Z. Its chain starts at its own last membership, and a membership that was committed after that one
 //! and is needed to find *e* is only in longer logs.
 //!
-//! A former voter requests a vote only from a node that still lists it as a voter (`network.rs`), so a node polls each candidate that it has
-//! voted for. A leader that is no longer a voter is not polled, so it proposes no writes (`consensus/proposer.rs`). All its writes precede
-//! the entry that demotes it. If Z has that entry, it has *e* too. Otherwise Z polls L.
+//! A leader that is no longer a voter is not polled. So it must commit nothing that Z can lose:
+//!
+//! - It proposes no writes (`consensus/proposer.rs`). All its writes precede the entry that demotes it. If Z has that entry, it has *e* too.
+//!   Otherwise Z polls L.
+//! - A former voter can be elected (`network.rs`), and then commits the entries of earlier terms by the first entry of its own. That entry
+//!   is fsynced like a membership entry, with the same remaining risk: that several disks lose fsynced data.
 //!
 //! A single voter is a majority by itself: if its disk loses even fsynced data, no other voter could notice. So with one voter all members
 //! must respond, because every new voter was a member first. The remaining risk is that several disks lose fsynced data that includes the

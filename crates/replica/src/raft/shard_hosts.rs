@@ -107,7 +107,9 @@ impl Consensus {
         let (vote, mut meta) = loop {
             let now = self.raft.metrics().borrow_watched().clone();
             let members = [&now.membership_config, &now.committed_membership_config];
+            // A leader that is losing its vote could not append the entry that this loop may wait for.
             if now.state != ServerState::Leader
+                || self.is_demoted()
                 || members.iter().any(|stored| stored.membership().member(id).is_some())
             {
                 return Err(io::Error::other(NOT_LEADING));

@@ -5,6 +5,7 @@ use quorate_sim::checkers::{Promise, Violation};
 use quorate_sim::{DiskProfile, Link, Settings, SimCluster};
 
 use super::lab::{Lab, MS, SECOND};
+use super::missing_files::{Harm, harm};
 
 fn small() -> Settings {
     let settings = Settings::default().with("snapshot-log-size", "1mb").with("log-keep-size", "0");
@@ -243,6 +244,59 @@ fn restart_after_a_demotion(seed: u64) -> Vec<Violation> {
     Vec::from_iter((!is_voter).then_some(Violation { promise: Promise::Heals, what }))
 }
 
+/// A new leader commits the last writes of its predecessor, and all nodes lose power at once. The recovering voters need not poll a leader,
+/// so these writes must be durable by then.
+fn power_loss_after_an_election(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, Settings::default().with("appendfsync", "everysec"));
+    let [leader, successor, _] = lab.roles()[..] else { unreachable!("three nodes") };
+    let line = lab.connect(leader);
+    for _ in 0..20 {
+        lab.write(line, "r");
+    }
+    lab.hand_over(successor);
+    let line = lab.connect(successor);
+    lab.call_unrecorded(line, &[b"GET", b"r"]);
+
+    (1..=3).for_each(|n| lab.c.power_loss(n));
+    (1..=3).for_each(|n| lab.c.start(n));
+    lab.run_for(3 * SECOND);
+    lab.check_history(&[1, 2, 3])
+}
+
+/// A voter that is being removed has the longest log when all nodes restart. One remaining voter knows of the removal. The other is
+/// recovering, and takes that log as its floor.
+fn former_voter_has_the_longest_log(seed: u64) -> Vec<Violation> {
+    let mut lab = Lab::new(seed, 3, Settings::default());
+    let [leader, recovering, former] = lab.roles()[..] else { unreachable!("three nodes") };
+    lab.run_for(SECOND);
+
+    lab.delay(leader, recovering, 30 * MS);
+    let (operator, writer) = (lab.connect(leader), lab.connect(leader));
+    lab.post(operator, &[b"QUORATE", b"NODE", b"REMOVE", former.to_string().as_bytes()]);
+    let is_demoted = |c: &SimCluster| c.view(former).is_some_and(|view| view.voters.len() == 2);
+    assert!(lab.c.run_until(is_demoted, 5 * SECOND), "{}", lab.c.describe());
+    assert!(lab.c.view(recovering).is_some_and(|view| view.joint), "{}", lab.c.describe());
+    lab.c.power_loss(recovering);
+    let machine = lab.c.machine(recovering);
+    harm(&lab.c.world().disk(machine), "data/log/watermark", 0, Harm::Delete);
+    lab.run_for(20 * MS);
+
+    // The leader's own write of the next entry never ends.
+    limit_disk(&mut lab, leader, 1);
+    lab.post(writer, &[b"SET", b"unrecorded", b"1"]);
+    lab.run_for(50 * MS);
+    [leader, former].into_iter().for_each(|n| lab.c.power_loss(n));
+    limit_disk(&mut lab, leader, DiskProfile::default().bandwidth);
+    lab.no_delays();
+
+    (1..=3).for_each(|n| lab.c.start(n));
+    if !lab.c.run_until(|c| c.leader().is_some(), 10 * SECOND) {
+        return vec![Violation { promise: Promise::Heals, what: "no node is elected".to_owned() }];
+    }
+    lab.run_for(3 * SECOND);
+    lab.write_on_each(&[leader, recovering], "k")
+}
+
 /// The bug that each scenario is for.
 pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::LearnerAheadOfOnlyVoter, only_voter_loses_power, 3),
@@ -250,6 +304,8 @@ pub(crate) const SCENARIOS: &[super::Scenario] = &[
     (Bug::RecoveringVotersAwaitOldLeader, transfer_among_recovering_voters, 3),
     (Bug::RecoveringVotersAwaitRemovedNode, power_loss_after_a_missed_removal, 1),
     (Bug::FormerVoterIsElected, restart_after_a_demotion, 8),
+    (Bug::FormerVoterSkipsInformedVoters, former_voter_has_the_longest_log, 16),
+    (Bug::FirstEntryOfTermNotSynced, power_loss_after_an_election, 12),
     (Bug::LogKeptForever, slow_follower, 1),
     (Bug::SnapshotRequestedOnce, snapshot_due_behind_a_slow_one, 1),
     (Bug::SnapshotIgnoresTurn, snapshots_due_together, 1),

@@ -19,14 +19,14 @@ pub(super) const SCENARIOS: &[Scenario] = &[
 ];
 
 #[derive(Debug, Clone, Copy)]
-enum Harm {
+pub(crate) enum Harm {
     Delete,
     Cut,
     Zero,
 }
 
 /// Damages a file from the offset `at` on.
-fn harm(disk: &DiskFaults, path: &str, at: usize, kind: Harm) {
+pub(crate) fn harm(disk: &DiskFaults, path: &str, at: usize, kind: Harm) {
     let len = disk.read(path).expect("the file exists").len();
     let set_len = |len: usize| Op::SetLen { path: Path::new(path).into(), len: len as u64 };
     let ops = match kind {
