@@ -4,7 +4,7 @@
 use quorate_keyspace::batch::{BatchBuilder, Header};
 use quorate_keyspace::command::admission::HIDES_INTERNAL_SETTING;
 use quorate_keyspace::command::{resolve, table};
-use quorate_keyspace::state::renames::{RENAMES_PREFIX, Renames};
+use quorate_keyspace::state::catalog::renames::{RENAMES_PREFIX, Renames};
 use quorate_keyspace::{Element, SlotMap, Workspace};
 
 use crate::replica::{GatewayNode, Replica, describe, restore};

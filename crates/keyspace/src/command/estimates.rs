@@ -13,10 +13,10 @@ use quorate_data::value::Value;
 use super::cost::{Inputs, total_len};
 use super::types::bitmaps::field::written_bits;
 use super::{BeginSearch, Command, FindKeys, Flags, Group, KeySpec, Props, group_of};
-use crate::state::budget::Charge;
-pub(crate) use crate::state::budget::{BYTES_PER_STEP, SORT_STEPS};
-use crate::state::contents::COPIED_BYTES_MAX;
 use crate::state::keyspace::Keyspace;
+use crate::state::requests::budget::Charge;
+pub(crate) use crate::state::requests::budget::{BYTES_PER_STEP, SORT_STEPS};
+use crate::state::snapshots::contents::COPIED_BYTES_MAX;
 
 /// The work of looking up one member or key.
 pub(crate) const LOOKUP_STEPS: u64 = 4;

@@ -40,4 +40,4 @@ pub use self::server::search_indexes::drops_documents;
 pub(crate) use self::spec::variable_flags::{declared_flags, flags_by_arguments};
 pub use self::spec::*;
 pub(crate) use self::types::blocking::streams::{claim_of, group_of};
-pub(crate) use crate::state::once_sessions::is_once;
+pub(crate) use crate::state::patterns::once_sessions::is_once;

@@ -10,9 +10,9 @@ use quorate_script::Sha;
 use super::admission::once_inner;
 use super::{Command, Flags, Handler, Nested, Props, ScriptSource, is_once};
 use crate::command;
+use crate::state::catalog::settings::is_common;
 use crate::state::keyspace::Keyspace;
-use crate::state::settings::is_common;
-use crate::state::slot_map::SlotMap;
+use crate::state::sharding::slot_map::SlotMap;
 
 /// The shards that a command or a transaction needs.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

@@ -20,13 +20,13 @@ use crate::command::reply::recorded_reply::ReplyFormat;
 use crate::command::reply::{CommandStart, Reply};
 use crate::entry::atomic::Atomicity;
 use crate::entry::batch::{Args, BatchError, BatchReader, Element, Header, SHARDED_EPOCH, Step, Watch};
-use crate::state::blocked_clients::BlockedId;
-use crate::state::budget::{Enforcement, Exceeded};
-use crate::state::change_capture::ORIGIN_BACKLOG_FULL;
-use crate::state::key::KnownHash;
 use crate::state::keyspace::{GatewayCursor, Keyspace};
-use crate::state::table::GROUP;
-use crate::state::txn_locks::TxnId;
+use crate::state::observers::change_capture::ORIGIN_BACKLOG_FULL;
+use crate::state::patterns::blocked_clients::BlockedId;
+use crate::state::requests::budget::{Enforcement, Exceeded};
+use crate::state::storage::key::KnownHash;
+use crate::state::storage::table::GROUP;
+use crate::state::transactions::txn_locks::TxnId;
 
 /// After a leader change, claimed jobs stay with their workers for as long as the log made no progress, up to this limit.
 const LONGEST_GRACE_MS: u64 = 10_000;

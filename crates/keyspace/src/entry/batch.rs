@@ -23,10 +23,10 @@ use quorate_data::level;
 use quorate_data::varint::{DecodeError, put_bytes, put_varint, take_array, take_varint};
 use smallvec::SmallVec;
 
-use crate::state::blocked_clients::BlockedId;
-use crate::state::memory_stamp::MemoryStamp;
-use crate::state::table::GROUP;
-use crate::state::users::DEFAULT_USER;
+use crate::state::catalog::users::DEFAULT_USER;
+use crate::state::patterns::blocked_clients::BlockedId;
+use crate::state::requests::memory_stamp::MemoryStamp;
+use crate::state::storage::table::GROUP;
 
 /// The version of this format.
 pub const FORMAT: u8 = 1;

@@ -11,9 +11,9 @@ use quorate_resp::encode_command;
 use super::batch::{BatchBuilder, BatchReader, Element, Step};
 use super::lock_conflict::lines;
 use crate::command::routing::{resolve_any, unwrap_once};
+use crate::state::catalog::users::NODE_USER;
 use crate::state::keyspace::Keyspace;
-use crate::state::request_observer::{Request, RequestFate, RequestKind, RequestObserver};
-use crate::state::users::NODE_USER;
+use crate::state::observers::request_observer::{Request, RequestFate, RequestKind, RequestObserver};
 
 /// The reply to a discarded blocked command, and the reason why a discarded job has failed.
 pub(super) const DISCARDED: CommandError = CommandError::fixed("ERR the operator has discarded this request");

@@ -12,8 +12,8 @@ use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
 use crate::command::{group_of, qpop_group};
-use crate::state::blocked_clients::{BlockedClient, BlockedId, BlockedOn};
 use crate::state::keyspace::Keyspace;
+use crate::state::patterns::blocked_clients::{BlockedClient, BlockedId, BlockedOn};
 
 /// The most clients of a key that are notified at a time. The next ones are notified after these have fetched.
 const NOTIFIED_MAX: usize = 128;

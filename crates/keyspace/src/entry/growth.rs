@@ -1,4 +1,4 @@
-//! Cluster version 8: applies `maxmemory` within an entry. Later versions use the [budget](crate::state::budget) instead.
+//! Cluster version 8: applies `maxmemory` within an entry. Later versions use the [budget](crate::state::requests::budget) instead.
 //!
 //! The leader checks its memory between entries. That suffices for commands that store their arguments, because an entry has a limited
 //! size. A short command such as ZUNIONSTORE can store any amount. Once the values that such commands of one entry have written exceed

@@ -15,10 +15,10 @@ use crate::command::reply::Reply;
 use crate::command::routing::{
     ShardSet, changes_shared_state, keys_of, resolve_any, unwrap_once, uses_undeclared_keys,
 };
-use crate::state::blocked_clients::BlockedId;
 use crate::state::keyspace::Keyspace;
-use crate::state::slot_map::SlotMap;
-use crate::state::txn_locks::LockScope;
+use crate::state::patterns::blocked_clients::BlockedId;
+use crate::state::sharding::slot_map::SlotMap;
+use crate::state::transactions::txn_locks::LockScope;
 
 /// How an element is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

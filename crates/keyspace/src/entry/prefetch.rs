@@ -9,9 +9,9 @@ use std::hint::black_box;
 use smallvec::SmallVec;
 
 use super::batch::{Element, Step};
-use crate::state::key::KnownHash;
 use crate::state::keyspace::Keyspace;
-use crate::state::table::{self, GROUP};
+use crate::state::storage::key::KnownHash;
+use crate::state::storage::table::{self, GROUP};
 
 /// A database number and a key.
 pub type KeyName<'a> = (usize, &'a [u8]);

@@ -8,11 +8,11 @@ use super::batch::{BatchReader, Element, Header};
 use crate::command::internal::shared_locks::may_share_locks;
 use crate::command::reply::Reply;
 use crate::command::resolve_logged;
-use crate::state::key::KnownHash;
 use crate::state::keyspace::Keyspace;
-use crate::state::shared_locks::fingerprint;
-use crate::state::table::GROUP;
-use crate::state::txn_locks::TxnId;
+use crate::state::storage::key::KnownHash;
+use crate::state::storage::table::GROUP;
+use crate::state::transactions::shared_locks::fingerprint;
+use crate::state::transactions::txn_locks::TxnId;
 
 /// Passes each reply to the gateway node of the transaction, which need not be that of the entry.
 struct PreparedHost<'a>(&'a mut dyn Host, TxnId);

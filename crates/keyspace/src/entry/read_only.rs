@@ -13,11 +13,11 @@ use crate::command::invoke::panic_isolation::contain;
 use crate::command::reply::{CommandStart, Reply};
 use crate::command::scripts::read_only::Reader;
 use crate::command::{self, Command, Control, Flags, Group, Handler, Props};
-use crate::state::budget::Exceeded;
 use crate::state::keyspace::{Keyspace, is_past};
-use crate::state::retention::measure::estimate;
-use crate::state::slot_map::SlotMap;
-use crate::state::table::GROUP;
+use crate::state::requests::budget::Exceeded;
+use crate::state::sharding::slot_map::SlotMap;
+use crate::state::storage::table::GROUP;
+use crate::state::versions::retention::measure::estimate;
 
 /// The estimate for a reply that the size of its key does not bound.
 const UNBOUNDED_BYTES: usize = 1 << 30;

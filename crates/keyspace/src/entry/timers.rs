@@ -6,7 +6,7 @@ use quorate_inject::{Bug, is_injected};
 
 use super::jobs::CHANGES_MAX;
 use crate::state::keyspace::Keyspace;
-use crate::state::timers::{AT_ONCE, DbKey};
+use crate::state::patterns::timers::{AT_ONCE, DbKey};
 
 /// The most queues examined for statistics at once, because the work delays clients.
 const EXAMINED_MAX: usize = 1000;

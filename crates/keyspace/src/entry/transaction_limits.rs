@@ -14,9 +14,9 @@ use super::batch::Step;
 use crate::command::estimates::may_search_compact;
 use crate::command::reply::{REPLY_TOO_LARGE, Reply};
 use crate::command::{Command, CostKind, KeyFlags, flags_by_arguments};
-use crate::state::budget::{Charge, Enforcement, Exceeded};
-use crate::state::change_capture::VALUE_BYTES_MAX;
 use crate::state::keyspace::Keyspace;
+use crate::state::observers::change_capture::VALUE_BYTES_MAX;
+use crate::state::requests::budget::{Charge, Enforcement, Exceeded};
 
 /// The most commands whose work grows with their key that run directly. Each visits one value at most.
 const SCANS_MAX: usize = 64;

@@ -6,8 +6,8 @@ use super::batch::{BatchReader, Element, elements};
 use crate::command::internal::participant::take_step;
 use crate::command::resolve_logged;
 use crate::state::keyspace::Keyspace;
-use crate::state::locked_keys::ParticipantWrites;
-use crate::state::txn_locks::TxnId;
+use crate::state::transactions::locked_keys::ParticipantWrites;
+use crate::state::transactions::txn_locks::TxnId;
 
 /// One command of the two-phase commit protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -14,12 +14,12 @@ use crate::command::patterns::job_queues::has_outcome;
 use crate::command::reply::Reply;
 use crate::command::resolve_logged;
 use crate::command::routing::{keys_of, resolve_any};
-use crate::state::blocked_clients::{
+use crate::state::keyspace::Keyspace;
+use crate::state::observers::request_observer::{RequestFate, RequestKind};
+use crate::state::patterns::blocked_clients::{
     BlockRequest, BlockedClient, BlockedId, BlockedOn, ReaderTurns, UnblockReason,
 };
-use crate::state::changes::Effect;
-use crate::state::keyspace::Keyspace;
-use crate::state::request_observer::{RequestFate, RequestKind};
+use crate::state::storage::changes::Effect;
 
 /// The current element, as every replica sees it.
 pub(crate) struct ElementContext {

@@ -7,9 +7,11 @@ use std::collections::BTreeSet;
 
 use quorate_data::types::stream::StreamId;
 
-use crate::state::deferred_effects::{Addition, Condition, DbKey, DeferredEffects, SKIPPED_PREFIX};
-use crate::state::footprint::{Footprint, Observation, Usage};
-use crate::state::psync_journal::Journal;
+use crate::state::observers::psync_journal::Journal;
+use crate::state::timelines::deferred_effects::{
+    Addition, Condition, DbKey, DeferredEffects, SKIPPED_PREFIX,
+};
+use crate::state::timelines::footprint::{Footprint, Observation, Usage};
 
 /// Adds its argument to the set. The set has no TTL, because an interrupted replay may resume at any time.
 pub(super) const SKIP: &[u8] = b"redis.call('SADD', KEYS[1], ARGV[1])";

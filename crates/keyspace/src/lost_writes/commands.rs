@@ -12,11 +12,11 @@ use crate::command::routing::unwrap_once;
 use crate::command::{Change, Command, Effects, Nested, Props, Repeat, named};
 use crate::entry::batch::{Element, Step};
 use crate::psync::documents::JsonLines;
-use crate::state::deferred_effects::DbKey;
-use crate::state::footprint::{Footprint, Hazard, Usage};
+use crate::state::catalog::renames::RENAMES_PREFIX;
+use crate::state::catalog::users::PASSWORD_SETTING;
 use crate::state::keyspace::{DATABASES_SETTING, Keyspace};
-use crate::state::renames::RENAMES_PREFIX;
-use crate::state::users::PASSWORD_SETTING;
+use crate::state::timelines::deferred_effects::DbKey;
+use crate::state::timelines::footprint::{Footprint, Hazard, Usage};
 
 /// The command that has changed keys.
 pub(super) struct Cause<'a> {

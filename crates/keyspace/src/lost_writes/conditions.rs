@@ -13,8 +13,8 @@ use super::streams::PRELUDE;
 use super::strings::text_of;
 use crate::command::{Change, Options};
 use crate::psync::documents::slices;
-use crate::state::deferred_effects::{Condition, DeferredEffects};
-use crate::state::psync_journal::Journal;
+use crate::state::observers::psync_journal::Journal;
+use crate::state::timelines::deferred_effects::{Condition, DeferredEffects};
 
 /// The arguments are a command, without its key, that must return 0.
 const LACKS: &[u8] = b"return redis.pcall(ARGV[1], KEYS[1], unpack(ARGV, 2)) == 0";

@@ -14,9 +14,9 @@ use super::guard::RETRY_BYTES_MAX;
 use super::keys::KeyChange;
 use super::queues::add;
 use crate::command::Change;
-use crate::state::deferred_effects::Condition;
 use crate::state::keyspace::Keyspace;
-use crate::state::psync_journal::Journal;
+use crate::state::observers::psync_journal::Journal;
+use crate::state::timelines::deferred_effects::Condition;
 
 const HAS_ENTRY: &[u8] = b"return #redis.call('XRANGE', KEYS[1], ARGV[1], ARGV[1]) > 0 or 0";
 /// This many entries do not fit the script of a request, which then reports a conflict instead.

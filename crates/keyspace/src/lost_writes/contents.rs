@@ -6,8 +6,8 @@ use quorate_data::types::stream::{Stream, StreamId};
 use quorate_data::value::Value;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::state::footprint::Base;
 use crate::state::keyspace::Keyspace;
+use crate::state::timelines::footprint::Base;
 
 /// The limits of a preview.
 const SHOWN_BYTES: usize = 60;

@@ -12,9 +12,9 @@ use super::{SCRIPT_ARGS_MAX, SCRIPT_BYTES_MAX, fits_script};
 use crate::command::routing::keys_of;
 use crate::command::{Flags, named};
 use crate::psync::translate::KeyWriter;
-use crate::state::deferred_effects::{Condition, Fallback, Mark, SKIPPED_PREFIX};
 use crate::state::keyspace::Keyspace;
-use crate::state::psync_journal::{Journal, JournalEvent, Line};
+use crate::state::observers::psync_journal::{Journal, JournalEvent, Line};
+use crate::state::timelines::deferred_effects::{Condition, Fallback, Mark, SKIPPED_PREFIX};
 
 /// Follows the table `f` of functions. Each step has the number of its words, and is a command, `ELSE`, or `IF`, `OR` or `CALL` with a
 /// function, keys and arguments. An `OR` that holds satisfies the `IF` after it. As in a transaction, a failed step does not stop the others.

@@ -20,9 +20,11 @@ use crate::command::{Change, Command, Group, KeyFlags, Props, Repeat, lookup};
 use crate::psync::documents::slices;
 use crate::psync::member_ttl::IF_KNOWN;
 use crate::regions::void::scripts::{ADD_ENTRY, RESTORE_IF_EXPIRED, WRITE, WRITE_CHECKED};
-use crate::state::deferred_effects::{SKIPPED_PREFIX, is_replay_state};
-use crate::state::definitions::{LIBRARY, SETTING, USER, aliases_name, definition_name, index_name};
-use crate::state::footprint::{Base, Footprint, Hazard, Role, Usage};
+use crate::state::timelines::deferred_effects::{SKIPPED_PREFIX, is_replay_state};
+use crate::state::timelines::definitions::{
+    LIBRARY, SETTING, USER, aliases_name, definition_name, index_name,
+};
+use crate::state::timelines::footprint::{Base, Footprint, Hazard, Role, Usage};
 
 /// Begins the script in which release 0.2.0 has joined void effects.
 const VOID_SCRIPT_START: &[u8] = b"local scripts = {";

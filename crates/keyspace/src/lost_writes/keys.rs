@@ -17,11 +17,11 @@ use super::strings::put_string;
 use super::{SCRIPT_ARGS_MAX, fits_script};
 use crate::command::{Change, Repeat};
 use crate::psync::translate::{KeyWriter, removed_range};
-use crate::state::deferred_effects::DbKey;
-use crate::state::footprint::Observation;
 use crate::state::keyspace::{Keyspace, is_past};
-use crate::state::psync_journal::{Journal, OldKey};
-use crate::state::table::Record;
+use crate::state::observers::psync_journal::{Journal, OldKey};
+use crate::state::storage::table::Record;
+use crate::state::timelines::deferred_effects::DbKey;
+use crate::state::timelines::footprint::Observation;
 
 /// The default limit of an argument. A larger value is computed again by its command.
 pub(super) const PAYLOAD_BYTES_MAX: usize = 512 << 20;

@@ -43,14 +43,14 @@ use quorate_resp::encode_command;
 
 use crate::entry::apply::{Host, Outcome};
 use crate::psync::translate::KeyWriter;
-use crate::state::deferred_effects::{DbKey, DeferredEffects};
-use crate::state::footprint::{Fork, Hazard, Observation, Role, Usage};
 use crate::state::keyspace::Keyspace;
-use crate::state::psync_journal::{Journal, JournalEvent};
+use crate::state::observers::psync_journal::{Journal, JournalEvent};
 use crate::state::regions::changeset::raise;
+use crate::state::timelines::deferred_effects::{DbKey, DeferredEffects};
+use crate::state::timelines::footprint::{Fork, Hazard, Observation, Role, Usage};
 
-pub use crate::state::deferred_effects::PROGRESS_KEY;
-pub use crate::state::footprint::{Footprint, Source};
+pub use crate::state::timelines::deferred_effects::PROGRESS_KEY;
+pub use crate::state::timelines::footprint::{Footprint, Source};
 pub use commands::untranslated;
 pub use observe::is_annotation;
 pub use retries::{Replay, replays_request};

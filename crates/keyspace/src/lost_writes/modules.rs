@@ -12,7 +12,7 @@ use crate::command::{FilterWrite, JsonWrite, Region};
 use crate::psync::documents::slices;
 use crate::psync::translate::KeyWriter;
 use crate::state::keyspace::Keyspace;
-use crate::state::psync_journal::Journal;
+use crate::state::observers::psync_journal::Journal;
 use crate::state::regions::effect::Op;
 use crate::state::regions::filters::{command_args, settings_of};
 

@@ -15,11 +15,11 @@ use super::{Commands, fits_transaction};
 use crate::command::routing::keys_of;
 use crate::command::{Change, Command, Flags, Group, Nested, Props};
 use crate::entry::batch::Watch;
-use crate::state::deferred_effects::{DbKey, DeferredEffects};
-use crate::state::footprint::{Base, EarlierTtl, Footprint, Hazard, Observation, Usage};
 use crate::state::keyspace::Keyspace;
-use crate::state::psync_journal::Journal;
+use crate::state::observers::psync_journal::Journal;
 use crate::state::regions::changeset::{from_bytes, to_bytes};
+use crate::state::timelines::deferred_effects::{DbKey, DeferredEffects};
+use crate::state::timelines::footprint::{Base, EarlierTtl, Footprint, Hazard, Observation, Usage};
 
 /// Precedes the footprint, which is in hexadecimal.
 const ANNOTATION_PREFIX: &str = "quorate-footprint-1:";

@@ -15,9 +15,9 @@ use super::keys::{KeyChange, PAYLOAD_BYTES_MAX};
 use super::{Commands, SCRIPT_BYTES_MAX, commands_of};
 use crate::command::Change;
 use crate::psync::translate::KeyWriter;
-use crate::state::deferred_effects::{ChangedQueue, DeferredEffects};
 use crate::state::keyspace::Keyspace;
-use crate::state::psync_journal::Journal;
+use crate::state::observers::psync_journal::Journal;
+use crate::state::timelines::deferred_effects::{ChangedQueue, DeferredEffects};
 
 /// The arguments are the SHA-1 of the old payload, the new payload, and commands. Each command follows the number of its words, and its
 /// addition if that may be among the skipped ones in the second key.

@@ -4,9 +4,9 @@ use super::guard::{FUNCTION_START, Guard, SCRIPT_START};
 use crate::command::patterns::idempotent_retries::{REPLY_LOST, parse_result};
 use crate::command::{Props, named};
 use crate::entry::batch::Step;
-use crate::state::deferred_effects::{Condition, LostRequest, Mark};
-use crate::state::footprint::Observation;
 use crate::state::keyspace::Keyspace;
+use crate::state::timelines::deferred_effects::{Condition, LostRequest, Mark};
+use crate::state::timelines::footprint::Observation;
 
 /// The arguments are those of ONCERESTORE. For a target that lacks that command, see [`Keyspace::plan_replay`].
 pub(super) const IS_NEW_REQUEST: &[u8] = b"local reply = redis.pcall('ONCERESTORE', unpack(ARGV)) \

@@ -6,7 +6,7 @@ use quorate_data::value::Value;
 use super::commands::Cause;
 use super::keys::KeyChange;
 use crate::command::Change;
-use crate::state::psync_journal::Journal;
+use crate::state::observers::psync_journal::Journal;
 
 /// A key that exists only within one transaction of the replay.
 pub(super) const SCRATCH_KEY: &[u8] = b"quorate:lost-writes:scratch";

@@ -8,7 +8,7 @@ use quorate_data::value::Value;
 use super::documents::slices;
 use super::translate::KeyWriter;
 use crate::command::FilterForm;
-use crate::state::psync_journal::OldKey;
+use crate::state::observers::psync_journal::OldKey;
 
 impl KeyWriter<'_> {
     /// Writes a command that has created or changed `filter`.

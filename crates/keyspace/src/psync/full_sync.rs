@@ -5,8 +5,8 @@ use quorate_data::value::Value;
 
 use super::{MemberTtls, PsyncSource, ResyncReason, index_fields};
 use crate::state::keyspace::Keyspace;
-use crate::state::psync_journal::is_quorate_only;
-use crate::state::table::Record;
+use crate::state::observers::psync_journal::is_quorate_only;
+use crate::state::storage::table::Record;
 
 /// The limits of one slice: the keys examined, and the bytes after which it ends.
 const SLICE: (usize, usize) = (1024, 256 << 10);

@@ -8,7 +8,7 @@ use quorate_data::value::Value;
 use quorate_resp::encode_command;
 
 use super::translate::KeyWriter;
-use crate::state::table::Record;
+use crate::state::storage::table::Record;
 
 /// A script that executes its arguments if the server knows the command. An unknown command sent directly would abort the whole
 /// transaction.

@@ -10,8 +10,8 @@ use quorate_inject::{Bug, is_injected};
 use quorate_resp::encode_command;
 
 use super::Changes;
-use crate::state::psync_journal::{EVENT_BYTES, JournalEvent, Line, PENDING_BYTES_MAX};
-use crate::state::txn_locks::TxnId;
+use crate::state::observers::psync_journal::{EVENT_BYTES, JournalEvent, Line, PENDING_BYTES_MAX};
+use crate::state::transactions::txn_locks::TxnId;
 
 /// Why a Redis replica needs a new full sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -27,9 +27,9 @@ pub use member_ttl::{MemberTtls, member_expiry_command};
 pub use merge::{Merge, ResyncReason};
 
 use crate::state::keyspace::Keyspace;
-use crate::state::psync_journal::{Journal, JournalEvent};
-use crate::state::snapshot_scan::SnapshotScan;
-use crate::state::txn_locks::TxnId;
+use crate::state::observers::psync_journal::{Journal, JournalEvent};
+use crate::state::snapshots::snapshot_scan::SnapshotScan;
+use crate::state::transactions::txn_locks::TxnId;
 
 /// The recent changes of one shard, as input to [`Merge`].
 #[derive(Debug)]

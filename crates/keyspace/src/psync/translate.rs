@@ -20,8 +20,8 @@ use crate::command::invoke::context::WriteCtx;
 use crate::command::routing::keys_of;
 use crate::command::{Change, Command, Effects, Group, Psync, Region};
 use crate::state::keyspace::{Keyspace, is_past};
-use crate::state::psync_journal::{Journal, OldKey, is_quorate_only};
-use crate::state::table::Record;
+use crate::state::observers::psync_journal::{Journal, OldKey, is_quorate_only};
+use crate::state::storage::table::Record;
 
 impl Psync {
     /// Whether the effect is found by comparing a value with its previous state.

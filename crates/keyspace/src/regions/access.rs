@@ -14,11 +14,11 @@ use crate::command::routing::{resolve_any, unwrap_once};
 use crate::command::{
     Change, Command, Control, Flags, Handler, Nested, Props, Region, ScriptSource, Secrets,
 };
+use crate::state::catalog::users::NODE_USER;
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::Regions;
 use crate::state::regions::history::KeyId;
 use crate::state::regions::table::{Destination, Placement, SLOTS, Scope, Service, slot_of};
-use crate::state::users::NODE_USER;
 
 /// The sequence numbers of stream IDs that a region uses within one millisecond.
 const STREAM_SEQUENCES: u64 = 1_000_000;

@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::permissions::stored::take_users;
 use crate::restore::take_library;
+use crate::state::catalog::users::{Acl, put_users};
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::changeset::to_bytes;
 use crate::state::regions::table::Table;
-use crate::state::snapshot::put_library;
-use crate::state::users::{Acl, put_users};
+use crate::state::snapshots::snapshot::put_library;
 
 /// The users and the libraries are in their snapshot encoding. The encoded catalog of search indexes follows the structure.
 #[derive(Serialize, Deserialize)]

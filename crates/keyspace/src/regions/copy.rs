@@ -6,7 +6,6 @@ use quorate_data::varint::{DecodeError, put_bytes, put_varint, take_bytes, take_
 use quorate_inject::{Bug, is_injected};
 
 use crate::restore::{Restore, RestoreError};
-use crate::state::contents::{put_whole, take_whole};
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::changeset::{from_bytes, to_bytes};
 use crate::state::regions::history::KeyId;
@@ -15,6 +14,7 @@ use crate::state::regions::run::Stored;
 use crate::state::regions::snapshot::{Reader, Writer, put_item, take_items};
 use crate::state::regions::table::RegionId;
 use crate::state::regions::{Core, Phase, Regions, Target};
+use crate::state::snapshots::contents::{put_whole, take_whole};
 
 /// The hash key, which orders the members of large values. It is the same in all regions.
 const HASH_KEY: u8 = 0;

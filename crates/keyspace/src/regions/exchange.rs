@@ -15,11 +15,9 @@ use serde::{Deserialize, Serialize};
 use super::NO_GROUP;
 use super::config::Config;
 use super::install::SLICE_KEYS;
-use crate::state::change_capture::Capture;
-use crate::state::database::Database;
-use crate::state::events::EventBuffer;
-use crate::state::key::Key;
 use crate::state::keyspace::Keyspace;
+use crate::state::observers::change_capture::Capture;
+use crate::state::observers::events::EventBuffer;
 use crate::state::regions::changeset::{
     Changeset, Header, PART_BYTES_MAX, Vector, from_bytes, number_in, parse_body, raise,
 };
@@ -30,6 +28,8 @@ use crate::state::regions::progress::{Presence, Progress};
 use crate::state::regions::run::{Stored, only_removes};
 use crate::state::regions::table::{RegionId, Table};
 use crate::state::regions::{Link, MergeState, Phase, Regions, Target};
+use crate::state::storage::database::Database;
+use crate::state::storage::key::Key;
 
 /// A sweep visits at least this many keys. From cluster version 8 on, it visits fewer if the last one is less than `SWEEP_MS` ago.
 const SWEEP_KEYS: u64 = 8192;

@@ -10,14 +10,14 @@ use super::exchange::Lagging;
 use crate::command::{Change, Command, Props};
 use crate::psync::remote;
 use crate::psync::translate::RemoteChange;
-use crate::state::key::Key;
 use crate::state::keyspace::{Expiry, Keyspace, is_past};
 use crate::state::regions::effect::{Effect, Op};
 use crate::state::regions::history::{Fold, KeyHistory, KeyId, Lag, RANGES};
 use crate::state::regions::marks::Place;
 use crate::state::regions::run::Stored;
 use crate::state::regions::{Regions, Target};
-use crate::state::table::Record;
+use crate::state::storage::key::Key;
+use crate::state::storage::table::Record;
 
 /// An exchange installs about this many keys.
 pub(super) const SLICE_KEYS: usize = 2048;

@@ -8,9 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::NO_GROUP;
 use crate::command::routing::resolve_any;
-use crate::state::change_capture::Capture;
-use crate::state::key::Key;
 use crate::state::keyspace::Keyspace;
+use crate::state::observers::change_capture::Capture;
 use crate::state::regions::changeset::{Changeset, Header, parse_body};
 use crate::state::regions::conflicts::{Conflict, LostValue, Reason};
 use crate::state::regions::effect::{Effect, Origin};
@@ -20,6 +19,7 @@ use crate::state::regions::table::{
     Member, Placement, REGIONS_MAX, RegionId, RegionSet, SLOTS, Table, TableId, slot_of,
 };
 use crate::state::regions::{LAST_UNKNOWN, Phase, Regions};
+use crate::state::storage::key::Key;
 
 /// The most prefixes in the table, and the longest one.
 const PREFIXES_MAX: usize = 256;

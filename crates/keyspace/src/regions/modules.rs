@@ -11,7 +11,7 @@ use crate::lost_writes::SCRIPT_ARGS_MAX;
 use crate::lost_writes::checks::{check, sha_of_match};
 use crate::lost_writes::modules::accepted_items;
 use crate::psync::documents::{JsonLine, slices};
-use crate::state::events::NotifyFlags;
+use crate::state::observers::events::NotifyFlags;
 use crate::state::regions::documents::{encode_path, op_of};
 use crate::state::regions::effect::{Effect, Op};
 use crate::state::regions::filters::settings_of;

@@ -2,9 +2,9 @@
 
 use quorate_inject::{Bug, is_injected};
 
-use crate::state::change_capture::{self, Capture};
 use crate::state::keyspace::Keyspace;
-use crate::state::once_sessions::OnceResult;
+use crate::state::observers::change_capture::{self, Capture};
+use crate::state::patterns::once_sessions::OnceResult;
 use crate::state::regions::note::{Executed, Note};
 
 /// How far the token of another region's ONCE session may be ahead of this region's tokens: a minute.

@@ -10,13 +10,13 @@ use crate::command::invoke::context::WriteCtx;
 use crate::command::routing::keys_of;
 use crate::command::{Change, Command, Flags, Group, KeyFlags, KeySpec, Merge, Nested, Props, Region};
 use crate::psync::documents::JsonLines;
-use crate::state::key::Key;
 use crate::state::keyspace::{Keyspace, is_past};
 use crate::state::regions::effect::{Effect, Op};
 use crate::state::regions::note::{NOTE_DB, Note};
 use crate::state::regions::recorder::{Element, Touched};
 use crate::state::regions::run::Stored;
 use crate::state::regions::table::{Placement, Scope};
+use crate::state::storage::key::Key;
 
 /// A changeset closes early at this size, which bounds the pause in the regions that apply it.
 const OPEN_BYTES_MAX: usize = 8 << 10;

@@ -20,12 +20,12 @@ use crate::command::types::bitmaps::field::written_bits;
 use crate::command::{Change, Effects, Merge, Region, Repeat, score_options};
 use crate::psync::documents::JsonLines;
 use crate::psync::translate::removed_range;
-use crate::state::contents::put_whole;
 use crate::state::keyspace::is_past;
 use crate::state::regions::effect::{CONDITIONAL, NOT_REPLAYED, Op, encode};
 use crate::state::regions::lists;
 use crate::state::regions::recorder::Touched;
-use crate::state::table::Record;
+use crate::state::snapshots::contents::put_whole;
+use crate::state::storage::table::Record;
 
 fn is(word: &[u8], name: &str) -> bool {
     word.eq_ignore_ascii_case(name.as_bytes())

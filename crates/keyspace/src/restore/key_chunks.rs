@@ -7,9 +7,9 @@ use quorate_data::value::Value;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::command::internal::participant::{Step, put_step, take_step};
-use crate::state::contents::put_whole;
-use crate::state::database::Database;
 use crate::state::keyspace::Keyspace;
+use crate::state::snapshots::contents::put_whole;
+use crate::state::storage::database::Database;
 
 /// The setting of a cluster that waits for keys: the ID of the restore, a space, and the number of the next chunk.
 pub const PENDING_KEYS_SETTING: &str = "restore.keys";

@@ -2,11 +2,11 @@
 
 use quorate_inject::{Bug, is_injected};
 
-use crate::state::change_capture::CaptureTarget;
+use crate::state::catalog::settings::{ARRIVED, SHARD, is_inherited};
 use crate::state::keyspace::{Keyspace, Meta};
-use crate::state::settings::{ARRIVED, SHARD, is_inherited};
-use crate::state::slot_map::{SLOT_MAP_SETTING, SlotMap};
-use crate::state::table::VERSION_MAX;
+use crate::state::observers::change_capture::CaptureTarget;
+use crate::state::sharding::slot_map::{SLOT_MAP_SETTING, SlotMap};
+use crate::state::storage::table::VERSION_MAX;
 
 /// An upper bound on how far the write count of a lost shard was ahead of that of shard 0.
 const LOST_VERSIONS: u64 = 1 << 40;

@@ -5,9 +5,9 @@ use quorate_data::value::Value;
 use crate::command::internal::shared_locks::commit_order;
 use crate::entry::apply::NoHost;
 use crate::state::keyspace::Keyspace;
-use crate::state::once_sessions::SessionUpdate;
-use crate::state::slot_map::table::SHARD_TABLE_SETTING;
-use crate::state::txn_locks::{TxnId, TxnLocks};
+use crate::state::patterns::once_sessions::SessionUpdate;
+use crate::state::sharding::slot_map::table::SHARD_TABLE_SETTING;
+use crate::state::transactions::txn_locks::{TxnId, TxnLocks};
 
 /// The prefix of the settings that hold a shard's number and slot map.
 const SHARDS_PREFIX: &str = "shards";

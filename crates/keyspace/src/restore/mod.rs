@@ -26,17 +26,17 @@ use xxhash_rust::xxh3::Xxh3;
 
 use crate::command::claim_of;
 use crate::command::permissions::stored::take_users;
-use crate::state::blocked_clients::{BlockedClient, BlockedId, BlockedOn};
-use crate::state::cache_leases::CacheLease;
-use crate::state::key::Key;
+use crate::state::catalog::search_indexes::Catalog;
 use crate::state::keyspace::{GatewayCursor, Keyspace, Meta};
-use crate::state::once_sessions::OnceResult;
+use crate::state::patterns::blocked_clients::{BlockedClient, BlockedId, BlockedOn};
+use crate::state::patterns::cache_leases::CacheLease;
+use crate::state::patterns::once_sessions::OnceResult;
 use crate::state::regions;
 use crate::state::regions::arrivals::Arrivals;
 use crate::state::regions::changeset::from_bytes;
-use crate::state::search_indexes::Catalog;
-use crate::state::snapshot::{SNAPSHOT_FORMAT, frame};
-use crate::state::table::{Record, VERSION_MAX};
+use crate::state::snapshots::snapshot::{SNAPSHOT_FORMAT, frame};
+use crate::state::storage::key::Key;
+use crate::state::storage::table::{Record, VERSION_MAX};
 
 /// The longest accepted frame body. Only huge settings come near it.
 const FRAME_LEN_MAX: usize = 64 << 20;

@@ -11,8 +11,8 @@ use crate::command::internal::two_phase_commit::number;
 use crate::command::reply::Reply;
 use crate::entry::apply::{Applied, Host};
 use crate::entry::batch::{BatchBuilder, BatchReader, Element, Header};
+use crate::state::catalog::settings::SHARD;
 use crate::state::keyspace::Keyspace;
-use crate::state::settings::SHARD;
 
 /// Finds the commands of an entry that acquire locks.
 #[derive(Default)]
@@ -65,7 +65,7 @@ impl Keyspace {
             match self.outline_of(element, is_granted) {
                 Some(line) => {
                     _ = batch.command_by(
-                        crate::state::users::NODE_USER,
+                        crate::state::catalog::users::NODE_USER,
                         0,
                         &Vec::from_iter(line.iter().map(Vec::as_slice)),
                     )

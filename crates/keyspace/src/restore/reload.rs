@@ -1,7 +1,8 @@
 //! DEBUG RELOAD: verifies that a snapshot of the state restores to the same state.
 
 use super::{Restore, RestoreError};
-use crate::state::{keyspace::Keyspace, snapshot::Snapshot};
+use crate::state::keyspace::Keyspace;
+use crate::state::snapshots::snapshot::Snapshot;
 
 /// The bytes of the snapshot that are written and restored at a time.
 const SLICE_BYTES: usize = 256 << 10;

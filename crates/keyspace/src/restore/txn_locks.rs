@@ -3,9 +3,9 @@
 use quorate_data::varint::{take_array, take_bytes, take_varint};
 
 use super::{RestoreError, Result};
-use crate::state::shared_locks::PreparedCommands;
-use crate::state::snapshot::txn_locks::record;
-use crate::state::txn_locks::{CommitRecord, LockScope, TxnId, TxnLock, TxnLocks};
+use crate::state::snapshots::snapshot::txn_locks::record;
+use crate::state::transactions::shared_locks::PreparedCommands;
+use crate::state::transactions::txn_locks::{CommitRecord, LockScope, TxnId, TxnLock, TxnLocks};
 
 /// Restores one record.
 pub(super) fn take_txn_record(txn_locks: &mut TxnLocks, mut body: &[u8]) -> Result<()> {

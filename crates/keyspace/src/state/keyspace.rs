@@ -7,45 +7,45 @@ use std::sync::atomic::AtomicU64;
 use quorate_data::level::{self, Behaviour};
 use quorate_script::{Library, LogLine, Scripts, Sha};
 
-use super::access_set::AccessSet;
-use super::blocked_clients::{BlockedClients, BlockedId};
-use super::budget::{Budget, WrittenKeys};
-use super::cache_leases::CacheLeases;
-use super::change_capture::Capture;
-use super::deletions::Deletions;
-use super::due_calls::DueCalls;
-use super::events::{EventBuffer, Interest, KeyspaceEvent, NotifyFlags};
-use super::history::History;
-use super::hll_cache::HllCache;
-use super::key::KnownHash;
-use super::lazy_free::LazyFree;
-use super::migration_inventory::Inventory;
-use super::once_sessions::OnceSessions;
-use super::psync_journal::Journal;
-use super::read_views::ReadViews;
+use super::observers::change_capture::Capture;
+use super::observers::events::{EventBuffer, Interest, KeyspaceEvent, NotifyFlags};
+use super::observers::psync_journal::Journal;
+use super::observers::subscribers::SubscriberCounts;
+use super::patterns::blocked_clients::{BlockedClients, BlockedId};
+use super::patterns::cache_leases::CacheLeases;
+use super::patterns::due_calls::DueCalls;
+use super::patterns::once_sessions::OnceSessions;
+use super::patterns::timers::Timers;
 use super::regions::Regions;
-use super::retention::flushed::FlushedTables;
-use super::retention::writes::{ChangeKind, Writes};
-use super::rollback::UndoLog;
-use super::slot_map::SlotMap;
-use super::snapshot_scan::SnapshotScan;
-use super::subscribers::SubscriberCounts;
-use super::timers::Timers;
-use super::txn_locks::TxnLocks;
-use super::write_set::WriteSet;
-use crate::state::access::AccessTracker;
-use crate::state::changes::Effect;
-use crate::state::counters::{Counters, Usage};
-use crate::state::database::{Database, NEVER_MS};
-use crate::state::digest::ContentDigest;
-use crate::state::renames::Renames;
-use crate::state::reports::Reports;
-use crate::state::search_indexes::Catalog;
-use crate::state::settings::Settings;
-use crate::state::sizes::Sizes;
-use crate::state::snapshot::Snapshot;
-use crate::state::table::Record;
-use crate::state::users::{ALL_CHANNELS, Acl, CHANNELS_SETTING, DEFAULT_USER};
+use super::requests::budget::{Budget, WrittenKeys};
+use super::requests::rollback::UndoLog;
+use super::sharding::migration_inventory::Inventory;
+use super::sharding::slot_map::SlotMap;
+use super::snapshots::snapshot_scan::SnapshotScan;
+use super::storage::hll_cache::HllCache;
+use super::storage::key::KnownHash;
+use super::storage::lazy_free::LazyFree;
+use super::timelines::deletions::Deletions;
+use super::transactions::access_set::AccessSet;
+use super::transactions::txn_locks::TxnLocks;
+use super::transactions::write_set::WriteSet;
+use super::versions::history::History;
+use super::versions::read_views::ReadViews;
+use super::versions::retention::flushed::FlushedTables;
+use super::versions::retention::writes::{ChangeKind, Writes};
+use crate::state::catalog::renames::Renames;
+use crate::state::catalog::search_indexes::Catalog;
+use crate::state::catalog::settings::Settings;
+use crate::state::catalog::users::{ALL_CHANNELS, Acl, CHANNELS_SETTING, DEFAULT_USER};
+use crate::state::observers::reports::Reports;
+use crate::state::snapshots::digest::ContentDigest;
+use crate::state::snapshots::snapshot::Snapshot;
+use crate::state::storage::access::AccessTracker;
+use crate::state::storage::changes::Effect;
+use crate::state::storage::counters::{Counters, Usage};
+use crate::state::storage::database::{Database, NEVER_MS};
+use crate::state::storage::sizes::Sizes;
+use crate::state::storage::table::Record;
 
 /// The default number of databases.
 pub const DATABASES_DEFAULT: usize = 16;
@@ -123,7 +123,7 @@ pub struct Keyspace {
     /// The blocked command that is being retried; not replicated.
     pub(crate) retried: Option<BlockedId>,
     /// Local to this node; not replicated.
-    pub(crate) request_observer: Option<Arc<dyn super::request_observer::RequestObserver>>,
+    pub(crate) request_observer: Option<Arc<dyn super::observers::request_observer::RequestObserver>>,
     /// The number of changes to users since this keyspace was created; not replicated.
     users_changes: u64,
     /// A hash of the effects of the current entry on keys, for the running digest.

@@ -9,7 +9,7 @@ use quorate_keyspace::acl::Denied;
 use quorate_keyspace::command::admission::{self, Caller, HIDES_INTERNAL_SETTING, Refusal, Route};
 use quorate_keyspace::command::{self, ALWAYS_KNOWN_LEVEL, Command, Nested};
 use quorate_keyspace::level::{self, Behaviour};
-use quorate_keyspace::state::renames::{RENAMES_PREFIX, Renames};
+use quorate_keyspace::state::catalog::renames::{RENAMES_PREFIX, Renames};
 
 use crate::commands::debug;
 use crate::connection::Connection;

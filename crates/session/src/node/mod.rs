@@ -45,7 +45,7 @@ use quorate_env::{BoxFuture, Instant, IoThreads, Network, clock};
 use quorate_inject::{Bug, is_injected};
 use quorate_keyspace::CommandError;
 use quorate_keyspace::acl::Acl;
-use quorate_keyspace::state::renames::Renames;
+use quorate_keyspace::state::catalog::renames::Renames;
 use quorate_replica::{Changesets, ConflictArchive, Histogram, Member, NodeId, RaftView, Replica, Tracer};
 use quorate_resp::{BULK_BYTES_MAX, Limits};
 use quorate_txn::{Gateway, TxnState};

@@ -6,8 +6,8 @@ use quorate_data::level::Behaviour;
 use super::{Caller, Refusal, Route, admit, admit_job, once_inner};
 use crate::command::permissions::Denied;
 use crate::command::{self, Command, Flags, is_lease_command};
+use crate::state::catalog::renames::Renames;
 use crate::state::keyspace::Keyspace;
-use crate::state::renames::Renames;
 
 /// The replicated setting that hides internal commands from ONCE before the cluster version is raised to 7. The leader sets it when all
 /// members are upgraded, because a gateway node cannot see the jobs that a script will build.

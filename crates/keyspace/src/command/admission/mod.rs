@@ -34,7 +34,7 @@ pub use self::{
     nested::once_inner,
     secrets::{audit_line, is_audited, redacted_args},
 };
-pub use crate::state::renames::{RENAMES_PREFIX, Renames};
+pub use crate::state::catalog::renames::{RENAMES_PREFIX, Renames};
 
 /// The error for DEBUG when `enable-debug-command` forbids it.
 pub const DEBUG_NOT_ALLOWED: CommandError = CommandError::fixed(

@@ -12,9 +12,9 @@ use crate::command::patterns::cache_leases::is_lease_command;
 use crate::command::routing::{resolve_any, unwrap_once};
 use crate::command::server::connection::parse_db;
 use crate::command::{Change, Command, Flags, Nested};
-use crate::state::change_capture::{Capture, CaptureTarget, ORIGIN_BACKLOG_FULL};
+use crate::state::catalog::users::{Access, KeyPattern, NODE_USER, Selector};
 use crate::state::keyspace::Keyspace;
-use crate::state::users::{Access, KeyPattern, NODE_USER, Selector};
+use crate::state::observers::change_capture::{Capture, CaptureTarget, ORIGIN_BACKLOG_FULL};
 
 type Outcome = Result<(), CommandError>;
 

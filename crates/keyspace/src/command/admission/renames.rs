@@ -9,7 +9,7 @@ use quorate_data::error::CommandError;
 
 use super::once_inner;
 use crate::command::unknown_command;
-use crate::state::renames::Renames;
+use crate::state::catalog::renames::Renames;
 
 impl Renames {
     /// The command line with the real name of its command, and of the command that ONCE wraps.
@@ -73,7 +73,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::state::renames::RENAMES_PREFIX;
+    use crate::state::catalog::renames::RENAMES_PREFIX;
 
     fn table(pairs: &[(&str, &str)]) -> Renames {
         Renames::new(pairs.iter().map(|(old, new)| ((*old).into(), (*new).into())).collect())

@@ -16,11 +16,11 @@ use crate::command::server::connection::parse_db;
 use crate::command::types::scan::{Cursor, ScanOptions};
 use crate::command::{Command, KeyScan, lookup};
 use crate::state::keyspace::Keyspace;
-use crate::state::read_views::{ViewDatabase, iter_logs_from};
-use crate::state::removal_charges::COUNT_STEPS_MAX;
-use crate::state::slot::slot;
-use crate::state::slot_set::parse_slot;
-use crate::state::table::Record;
+use crate::state::requests::removal_charges::COUNT_STEPS_MAX;
+use crate::state::sharding::slot::slot;
+use crate::state::sharding::slot_set::parse_slot;
+use crate::state::storage::table::Record;
+use crate::state::versions::read_views::{ViewDatabase, iter_logs_from};
 
 /// `KEYS pattern`
 pub(crate) fn keys(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {

@@ -12,9 +12,9 @@ use crate::command::estimates::{SORT_STEPS, visit};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::patterns::locks::check_copy;
 use crate::command::reply::Reply;
-use crate::state::database::NEVER_MS;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::{Expiry, Keyspace};
+use crate::state::observers::events::NotifyFlags;
+use crate::state::storage::database::NEVER_MS;
 
 /// `DUMP key`
 pub(crate) fn dump(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {

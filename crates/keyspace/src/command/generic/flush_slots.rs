@@ -3,8 +3,8 @@
 use quorate_data::error::CommandError;
 
 use crate::state::keyspace::Keyspace;
-use crate::state::slot::slot;
-use crate::state::slot_set::{SlotSet, parse_slot};
+use crate::state::sharding::slot::slot;
+use crate::state::sharding::slot_set::{SlotSet, parse_slot};
 
 /// Keys are collected and removed in steps of this many.
 const STEP: usize = 1024;

@@ -5,8 +5,8 @@ use quorate_data::varint::{take_bytes, take_varint};
 
 use crate::command::reply::Reply;
 use crate::command::{BeginSearch, FindKeys, lookup};
-use crate::state::history::{DatabaseChange, DatabaseChangeKind};
 use crate::state::keyspace::{Keyspace, is_past};
+use crate::state::versions::history::{DatabaseChange, DatabaseChangeKind};
 
 /// The user and the command of a change.
 struct Author<'a> {

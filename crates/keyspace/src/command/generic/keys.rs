@@ -12,8 +12,8 @@ use crate::command::patterns::locks::check_copy;
 use crate::command::reply::Reply;
 use crate::command::server::connection::parse_db;
 use crate::command::server::introspect;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
+use crate::state::observers::events::NotifyFlags;
 
 /// `DEL key [key ...]`, `UNLINK key [key ...]`: both free large values lazily.
 pub(crate) fn del(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {

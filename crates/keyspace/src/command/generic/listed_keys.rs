@@ -1,5 +1,5 @@
 //! The keys of a database in a workspace that has not loaded them all: its own keys, and the
-//! [listed](crate::state::remote_keys::listings) names of the others.
+//! [listed](crate::state::transactions::remote_keys::listings) names of the others.
 //!
 //! Without the listing, each function notes the query, and gives an arbitrary result in a run that will be discarded.
 
@@ -7,10 +7,10 @@ use quorate_data::{error::CommandError, glob, glob::TooComplex};
 use quorate_inject::{Bug, is_injected};
 
 use crate::command::invoke::context::ReadCtx;
-use crate::state::access_set::AccessSet;
 use crate::state::keyspace::{Keyspace, is_past};
-use crate::state::remote_keys::listings::ListedKey;
-use crate::state::table::Record;
+use crate::state::storage::table::Record;
+use crate::state::transactions::access_set::AccessSet;
+use crate::state::transactions::remote_keys::listings::ListedKey;
 
 /// What SCAN and KEYS look at.
 #[derive(Clone, Copy)]

@@ -7,7 +7,7 @@ use quorate_data::error::CommandError;
 
 use crate::command::invoke::context::ReadCtx;
 use crate::command::reply::Reply;
-use crate::state::access::LFU_INIT_VAL;
+use crate::state::storage::access::LFU_INIT_VAL;
 
 const NO_LFU: CommandError = CommandError::fixed(
     "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when switching \

@@ -19,9 +19,9 @@ use crate::command::estimates::{BYTES_PER_STEP, LOOKUP_STEPS, SORT_STEPS, visit}
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::command::types::sorted_sets::{number_as_c, text};
-use crate::state::budget::Charge;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
+use crate::state::observers::events::NotifyFlags;
+use crate::state::requests::budget::Charge;
 
 type Outcome = Result<(), CommandError>;
 

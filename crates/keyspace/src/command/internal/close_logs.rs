@@ -8,10 +8,10 @@ use quorate_inject::{Bug, is_injected};
 
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
-use crate::state::closed_logs::{CLOSED_SETTING, LOG_GENERATION_SETTING, LastClose};
 use crate::state::keyspace::Keyspace;
-use crate::state::slot_map::plan::RebalancePlan;
-use crate::state::slot_map::{INITIAL_VOTERS_PREFIX, SLOT_MAP_SETTING, SlotMap};
+use crate::state::sharding::closed_logs::{CLOSED_SETTING, LOG_GENERATION_SETTING, LastClose};
+use crate::state::sharding::slot_map::plan::RebalancePlan;
+use crate::state::sharding::slot_map::{INITIAL_VOTERS_PREFIX, SLOT_MAP_SETTING, SlotMap};
 
 const IN_USE: CommandError = CommandError::fixed(
     "ERR nothing was changed: other logs than log 0 have slots or pinned keys. See QUORATE REBALANCE STATUS and QUORATE SLOTS",

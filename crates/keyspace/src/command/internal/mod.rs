@@ -15,12 +15,12 @@ use self::two_phase_commit::number;
 use super::permissions::is_hash;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
-use crate::state::blocked_clients::{BlockedId, UnblockReason};
-use crate::state::change_capture::{Capture, CaptureTarget};
-use crate::state::changes::RECLAIM_MAX;
-use crate::state::digest::COMPARE_CONTENTS;
-use crate::state::slot_map::table::SHARD_TABLE_SETTING;
-use crate::state::users::{DEFAULT_NAME, PASSWORD_SETTING};
+use crate::state::catalog::users::{DEFAULT_NAME, PASSWORD_SETTING};
+use crate::state::observers::change_capture::{Capture, CaptureTarget};
+use crate::state::patterns::blocked_clients::{BlockedId, UnblockReason};
+use crate::state::sharding::slot_map::table::SHARD_TABLE_SETTING;
+use crate::state::snapshots::digest::COMPARE_CONTENTS;
+use crate::state::storage::changes::RECLAIM_MAX;
 
 const NOT_SIXTEEN_BYTES: CommandError =
     CommandError::fixed("ERR the hash secret and the cluster id have 16 bytes");

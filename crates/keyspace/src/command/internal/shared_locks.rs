@@ -17,8 +17,8 @@ use crate::command::invoke::speculation::uses_only_its_keys;
 use crate::command::reply::Reply;
 use crate::command::{Command, Props};
 use crate::state::keyspace::Keyspace;
-use crate::state::shared_locks::PreparedCommands;
-use crate::state::txn_locks::{CommitRecord, TxnId};
+use crate::state::transactions::shared_locks::PreparedCommands;
+use crate::state::transactions::txn_locks::{CommitRecord, TxnId};
 
 type Outcome = Result<(), CommandError>;
 

@@ -12,17 +12,17 @@ use crate::command::invoke::context::WriteCtx;
 use crate::command::patterns::idempotent_retries::put_result_step;
 use crate::command::permissions::stored::take_users;
 use crate::command::reply::Reply;
-use crate::state::cache_leases::CacheLease;
-use crate::state::change_capture::{self, Capture};
-use crate::state::contents::{put_whole, take_whole};
+use crate::state::catalog::settings::{ARRIVED, SHARD, is_inherited};
+use crate::state::catalog::users::{Acl, put_users};
 use crate::state::keyspace::Keyspace;
-use crate::state::once_sessions::SessionUpdate;
-use crate::state::settings::{ARRIVED, SHARD, is_inherited};
-use crate::state::slot_map::moves::MigrationLeg;
-use crate::state::slot_map::plan::{PLAN_SETTING, RebalancePlan};
-use crate::state::slot_map::{INITIAL_VOTERS_PREFIX, SHARDS_MAX, SLOT_MAP_SETTING, SlotMap};
-use crate::state::table::Record;
-use crate::state::users::{Acl, put_users};
+use crate::state::observers::change_capture::{self, Capture};
+use crate::state::patterns::cache_leases::CacheLease;
+use crate::state::patterns::once_sessions::SessionUpdate;
+use crate::state::sharding::slot_map::moves::MigrationLeg;
+use crate::state::sharding::slot_map::plan::{PLAN_SETTING, RebalancePlan};
+use crate::state::sharding::slot_map::{INITIAL_VOTERS_PREFIX, SHARDS_MAX, SLOT_MAP_SETTING, SlotMap};
+use crate::state::snapshots::contents::{put_whole, take_whole};
+use crate::state::storage::table::Record;
 
 type Outcome = Result<(), CommandError>;
 

@@ -18,10 +18,10 @@ use crate::command::invoke::context::WriteCtx;
 use crate::command::invoke::{Call, Source};
 use crate::command::reply::Reply;
 use crate::command::{Flags, resolve_logged};
-use crate::state::budget::Enforcement;
+use crate::state::catalog::users::NODE_USER;
 use crate::state::keyspace::Keyspace;
-use crate::state::txn_locks::{CommitRecord, LockScope, TxnId};
-use crate::state::users::NODE_USER;
+use crate::state::requests::budget::Enforcement;
+use crate::state::transactions::txn_locks::{CommitRecord, LockScope, TxnId};
 
 type Outcome = Result<(), CommandError>;
 

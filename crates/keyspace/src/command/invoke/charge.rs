@@ -1,6 +1,6 @@
 //! Charges every command for its work and its memory, according to the [`Cost`](crate::command::Cost) in its record (R217).
 //!
-//! In a log entry the charges add up in the [budget](crate::state::budget) of the request. A read outside the log is only compared with the
+//! In a log entry the charges add up in the [budget](crate::state::requests::budget) of the request. A read outside the log is only compared with the
 //! limits. Either way the reply carries the work, so that a script or a transaction can add it up.
 
 use quorate_data::error::CommandError;
@@ -11,9 +11,9 @@ use crate::command::cost::{Inputs, total_len};
 use crate::command::estimates::{PATH_STEP_BYTES, compact_search_steps, may_search_compact};
 use crate::command::reply::Reply;
 use crate::command::{Command, CostKind, Flags, Nested};
-use crate::state::budget::{Charge, Exceeded};
 use crate::state::keyspace::Keyspace;
-use crate::state::request_limits::Limits;
+use crate::state::requests::budget::{Charge, Exceeded};
+use crate::state::requests::request_limits::Limits;
 
 /// One step parses this many bytes of a document or a payload.
 const PARSED_BYTES_PER_STEP: u64 = 2;

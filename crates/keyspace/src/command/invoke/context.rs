@@ -19,14 +19,14 @@ use quorate_data::types::string::Str;
 use quorate_data::value::Value;
 use quorate_inject::{Bug, is_injected};
 
-use crate::state::access_set::AllKeys;
-use crate::state::blocked_clients::{BLOCKED_BYTES_MAX, BlockRequest};
-use crate::state::budget::Exceeded;
-use crate::state::database::Database;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::{Expiry, Keyspace, is_past};
-use crate::state::request_limits::Limits;
-use crate::state::table::Record;
+use crate::state::observers::events::NotifyFlags;
+use crate::state::patterns::blocked_clients::{BLOCKED_BYTES_MAX, BlockRequest};
+use crate::state::requests::budget::Exceeded;
+use crate::state::requests::request_limits::Limits;
+use crate::state::storage::database::Database;
+use crate::state::storage::table::Record;
+use crate::state::transactions::access_set::AllKeys;
 
 /// The context of a read-only command: the state after the last applied entry.
 pub struct ReadCtx<'a> {

@@ -10,9 +10,9 @@ use crate::command::invoke::meter::{CallContext, Meter};
 use crate::command::permissions::Denied;
 use crate::command::reply::Reply;
 use crate::command::{self, Categories, Command, Flags, Nested};
-use crate::state::database::Database;
+use crate::state::catalog::users::DEFAULT_USER;
 use crate::state::keyspace::Keyspace;
-use crate::state::users::DEFAULT_USER;
+use crate::state::storage::database::Database;
 
 /// The outcome of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

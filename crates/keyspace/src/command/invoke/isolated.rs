@@ -6,9 +6,9 @@ use quorate_resp::Protocol;
 use super::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::command::{Command, Handler, resolve};
-use crate::state::key::Key;
 use crate::state::keyspace::{Expiry, Keyspace};
-use crate::state::table::Record;
+use crate::state::storage::key::Key;
+use crate::state::storage::table::Record;
 
 const KEY: &[u8] = b"k";
 /// Regions repeat stored commands in this way, so their behaviour must not follow the cluster version.

@@ -28,9 +28,9 @@ use super::invoke::context::{LookupStats, ReadCtx, WriteCtx};
 use super::invoke::panic_isolation::{INTERNAL_ERROR, contain, panic_if_injected};
 use super::reply::{Reply, ReplyKind};
 use super::{Command, Handler, WriteFn, lookup};
-use crate::state::blocked_clients::BlockRequest;
-use crate::state::budget::Exceeded;
 use crate::state::keyspace::Keyspace;
+use crate::state::patterns::blocked_clients::BlockRequest;
+use crate::state::requests::budget::Exceeded;
 
 type Outcome = Result<(), CommandError>;
 

@@ -11,9 +11,9 @@ use quorate_data::error::CommandError;
 use quorate_inject::{Bug, is_injected};
 
 use crate::command::routing::keys_of;
-use crate::state::contents::{put_whole, take_whole};
 use crate::state::keyspace::Keyspace;
-use crate::state::reports::Report;
+use crate::state::observers::reports::Report;
+use crate::state::snapshots::contents::{put_whole, take_whole};
 
 /// The reply to a command that has panicked.
 pub const INTERNAL_ERROR: CommandError = CommandError::fixed(

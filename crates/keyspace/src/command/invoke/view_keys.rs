@@ -10,8 +10,8 @@ use crate::command::admission::Route;
 use crate::command::reply::Reply;
 use crate::command::{Categories, Command, Flags, Handler, KeyFlags, Props, resolve_logged};
 use crate::state::keyspace::Keyspace;
-use crate::state::read_views::ViewDatabase;
-use crate::state::table::Record;
+use crate::state::storage::table::Record;
+use crate::state::versions::read_views::ViewDatabase;
 
 /// The most keys that are loaded for a transaction or a script that depends on all keys.
 const ALL_KEYS_MAX: usize = 100_000;

@@ -9,9 +9,9 @@ use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
 use crate::command::types::blocking::parse_timeout_ms;
 use crate::command::{Command, Flags, KeyFlags, Props};
-use crate::state::blocked_clients::{BlockRequest, BlockedOn};
-use crate::state::cache_leases::CacheLease;
 use crate::state::keyspace::Keyspace;
+use crate::state::patterns::blocked_clients::{BlockRequest, BlockedOn};
+use crate::state::patterns::cache_leases::CacheLease;
 
 type Outcome = Result<(), CommandError>;
 

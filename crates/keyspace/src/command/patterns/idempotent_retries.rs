@@ -15,11 +15,11 @@ use crate::command::admission::ONCE_IN_ONCE;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
 use crate::command::{Nested, is_once};
-use crate::state::blocked_clients::{BlockRequest, UnblockReason};
-use crate::state::change_capture::ORIGIN_BACKLOG_FULL;
+use crate::state::catalog::users::NODE_USER;
 use crate::state::keyspace::Keyspace;
-use crate::state::once_sessions::{Forgotten, OnceResult, REPLY_BYTES_MAX};
-use crate::state::users::NODE_USER;
+use crate::state::observers::change_capture::ORIGIN_BACKLOG_FULL;
+use crate::state::patterns::blocked_clients::{BlockRequest, UnblockReason};
+use crate::state::patterns::once_sessions::{Forgotten, OnceResult, REPLY_BYTES_MAX};
 
 const FORGOTTEN: CommandError = CommandError::fixed(
     "FORGOTTEN this session, or this number, is not known any more: whether the command was carried out is unknown",

@@ -15,10 +15,10 @@ use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
 use crate::command::types::blocking::parse_timeout_ms;
 use crate::command::{Change, Command, Props, resolve_logged};
-use crate::state::blocked_clients::{BlockRequest, BlockedOn};
-use crate::state::cache_leases::CacheLease;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::{Expiry, Keyspace};
+use crate::state::observers::events::NotifyFlags;
+use crate::state::patterns::blocked_clients::{BlockRequest, BlockedOn};
+use crate::state::patterns::cache_leases::CacheLease;
 
 type Outcome = Result<(), CommandError>;
 

@@ -9,8 +9,8 @@ use smallvec::SmallVec;
 use crate::command::{
     Command, Control, Flags, KeyFlags, KeyPositions, Props, SubscriptionKind, flags_by_arguments, named,
 };
+use crate::state::catalog::users::{Access, Acl, NODE_USER, Name, Selector, User};
 use crate::state::keyspace::Keyspace;
-use crate::state::users::{Access, Acl, NODE_USER, Name, Selector, User};
 
 /// The kind of permission that is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, serde::Serialize, serde::Deserialize)]

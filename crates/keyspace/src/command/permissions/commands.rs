@@ -7,7 +7,7 @@ use crate::command::server::acl::categories_at;
 use crate::command::{
     ALWAYS_KNOWN_LEVEL, Categories, Command, compatibility, lookup, lookup_session_only, subcommand, table,
 };
-use crate::state::users::{Allowed, Commands};
+use crate::state::catalog::users::{Allowed, Commands};
 
 impl Commands {
     /// Whether a command is allowed, regardless of its keys.

@@ -1,5 +1,5 @@
 //! ACL permissions: the meaning of rules, and checking command lines against them. The users themselves are part of the
-//! [state](crate::state::users).
+//! [state](crate::state::catalog::users).
 //!
 //! | module | contents |
 //! |---|---|
@@ -18,7 +18,7 @@ mod tests;
 use quorate_data::error::CommandError;
 use quorate_inject::{Bug, is_injected};
 
-use crate::state::users::{Acl, User};
+use crate::state::catalog::users::{Acl, User};
 
 pub use check::{Denial, Denied, Reason};
 pub(crate) use commands::{categories, category_of};

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use quorate_data::error::CommandError;
 
 use super::commands::needs_later_level;
-use crate::state::users::{Access, Hash, KeyPattern, Name, Selector, User};
+use crate::state::catalog::users::{Access, Hash, KeyPattern, Name, Selector, User};
 
 /// The maximum size of one user's rules. A user must fit in one snapshot record, and in many replies.
 const RULES_BYTES_MAX: usize = 1 << 20;

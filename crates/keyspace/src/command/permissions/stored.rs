@@ -5,7 +5,7 @@ use std::sync::Arc;
 use quorate_data::varint::{DecodeError, take_bytes, take_varint};
 
 use super::check_name;
-use crate::state::users::{Acl, DEFAULT_NAME, DEFAULT_USER, NODE_USER, User};
+use crate::state::catalog::users::{Acl, DEFAULT_NAME, DEFAULT_USER, NODE_USER, User};
 
 /// Decodes one chunk of users into `acl`. The input is untrusted.
 pub(crate) fn take_users(acl: &mut Acl, mut body: &[u8]) -> Result<(), DecodeError> {

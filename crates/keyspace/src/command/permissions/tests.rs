@@ -8,7 +8,7 @@ use quorate_data::level::{NEWEST, behaviour};
 use super::stored::take_users;
 use super::*;
 use crate::command::{resolve, table};
-use crate::state::users::{DEFAULT_NAME, DEFAULT_USER, NODE_USER, put_users};
+use crate::state::catalog::users::{DEFAULT_NAME, DEFAULT_USER, NODE_USER, put_users};
 
 fn acl(name: &str, rules: &[&str]) -> Acl {
     let mut acl = Acl::default();

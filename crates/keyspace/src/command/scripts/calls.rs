@@ -14,7 +14,7 @@ use crate::command::invoke::meter::{CallContext, Meter};
 use crate::command::reply::Reply;
 use crate::command::{self, Command, Flags};
 use crate::state::keyspace::Keyspace;
-use crate::state::request_limits::Limits;
+use crate::state::requests::request_limits::Limits;
 
 const UNKNOWN_COMMAND: CommandError = CommandError::fixed("ERR Unknown Redis command called from script");
 

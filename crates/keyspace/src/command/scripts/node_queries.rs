@@ -8,7 +8,7 @@ use quorate_data::error::CommandError;
 use crate::command::invoke::context::ReadCtx;
 use crate::command::modules;
 use crate::command::reply::Reply;
-use crate::state::access_set::AllKeys;
+use crate::state::transactions::access_set::AllKeys;
 
 pub(crate) fn info(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Result<(), CommandError> {
     reply.verbatim(*b"txt", info_text(ctx).as_bytes());

@@ -16,9 +16,9 @@ use crate::command::invoke::meter::{CallContext, Meter};
 use crate::command::reply::{Reply, ReplyKind};
 use crate::command::server::connection::parse_db;
 use crate::command::{Command, Control, Flags, Handler, Nested, ScriptSource};
-use crate::state::budget::Exceeded;
 use crate::state::keyspace::Keyspace;
-use crate::state::request_limits::Limits;
+use crate::state::requests::budget::Exceeded;
+use crate::state::requests::request_limits::Limits;
 
 /// A stored script or function that cannot write.
 pub(crate) struct ReadOnlyScript<'a> {

@@ -21,10 +21,10 @@ use crate::command::invoke::{Call, Source};
 use crate::command::reply::{Reply, ReplyKind};
 use crate::command::scripts::shebang;
 use crate::command::{Command, Control, Flags, Handler};
-use crate::state::budget::Exceeded;
-use crate::state::key::KnownHash;
 use crate::state::keyspace::Keyspace;
-use crate::state::request_limits::Limits;
+use crate::state::requests::budget::Exceeded;
+use crate::state::requests::request_limits::Limits;
+use crate::state::storage::key::KnownHash;
 
 type Outcome = Result<(), CommandError>;
 

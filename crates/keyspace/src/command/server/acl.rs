@@ -8,8 +8,8 @@ use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::permissions::{categories, category_of, check_level};
 use crate::command::reply::Reply;
 use crate::command::{Categories, Props, lookup, lookup_session_only, resolve, unknown_at};
-use crate::state::bookkeeping::NO_ROOM_FOR_USERS;
-use crate::state::users::{Acl, DEFAULT_NAME};
+use crate::state::catalog::users::{Acl, DEFAULT_NAME};
+use crate::state::requests::bookkeeping::NO_ROOM_FOR_USERS;
 
 type Outcome = Result<(), CommandError>;
 

@@ -18,9 +18,9 @@ use quorate_data::{
 use crate::command::estimates::{encoding_steps, glob_steps};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
+use crate::state::catalog::settings::{RECLAIMS_LAZILY, SCRIPTS_MAY_DEBUG, SKIPS_CHECKSUMS};
 use crate::state::keyspace::Expiry;
-use crate::state::settings::{RECLAIMS_LAZILY, SCRIPTS_MAY_DEBUG, SKIPS_CHECKSUMS};
-use crate::state::table::Record;
+use crate::state::storage::table::Record;
 
 type Outcome = Result<(), CommandError>;
 

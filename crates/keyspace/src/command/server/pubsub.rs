@@ -9,7 +9,7 @@ use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
 use crate::command::{Command, Control, Nested, ScriptSource};
 use crate::state::keyspace::Keyspace;
-use crate::state::subscribers::{SubscriberCount, SubscriberCounts};
+use crate::state::observers::subscribers::{SubscriberCount, SubscriberCounts};
 
 type Outcome = Result<(), CommandError>;
 

@@ -12,8 +12,8 @@ use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::invoke::meter::{CallContext, Meter};
 use crate::command::reply::Reply;
 use crate::command::{introspect, resolve};
+use crate::state::catalog::search_indexes::{Catalog, UNKNOWN_INDEX};
 use crate::state::keyspace::Keyspace;
-use crate::state::search_indexes::{Catalog, UNKNOWN_INDEX};
 
 type Outcome = Result<(), CommandError>;
 

@@ -7,8 +7,8 @@ use quorate_data::size::Size;
 use quorate_data::value::Value;
 
 use super::Command;
-use crate::state::budget::Charge;
 use crate::state::keyspace::Keyspace;
+use crate::state::requests::budget::Charge;
 
 /// The work for one argument: about that of adding a member to a large set.
 const ARGUMENT_STEPS: u16 = 24;

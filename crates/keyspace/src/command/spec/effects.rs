@@ -5,7 +5,7 @@ use quorate_data::types::list::End;
 
 use super::family::setters;
 use super::{ArgsPredicate, Command, Flags, Props};
-use crate::state::events::NotifyFlags;
+use crate::state::observers::events::NotifyFlags;
 use crate::state::regions::effect::Op;
 
 /// Keyspace notifications, each with its class.

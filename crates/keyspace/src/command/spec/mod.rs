@@ -267,6 +267,6 @@ impl Command {
     #[must_use]
     pub fn slot(&self, args: &[&[u8]]) -> Option<u16> {
         let positions = self.key_positions(args).ok()?;
-        positions.first().map(|&i| crate::state::slot::slot(args[i]))
+        positions.first().map(|&i| crate::state::sharding::slot::slot(args[i]))
     }
 }

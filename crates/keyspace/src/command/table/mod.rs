@@ -36,7 +36,7 @@ mod transactions;
 use super::spec::family::*;
 use super::spec::*;
 use crate::command::{FindKeys, estimates};
-use crate::state::events::NotifyFlags;
+use crate::state::observers::events::NotifyFlags;
 use crate::state::regions::effect::Op;
 
 /// All commands that clients may call, by group.

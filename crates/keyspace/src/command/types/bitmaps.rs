@@ -12,8 +12,8 @@ use self::range::{BitRange, Unit};
 use crate::command::estimates::BYTES_PER_STEP;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
+use crate::state::observers::events::NotifyFlags;
 
 pub(crate) use self::field::{bitfield, bitfield_ro};
 pub(crate) use self::operation::bitop;

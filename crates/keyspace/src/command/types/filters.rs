@@ -9,8 +9,8 @@ use quorate_data::value::Value;
 
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
+use crate::state::observers::events::NotifyFlags;
 
 pub(super) type Outcome<T = ()> = Result<T, CommandError>;
 

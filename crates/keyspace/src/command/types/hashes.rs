@@ -13,8 +13,8 @@ use super::scan::{self, Cursor, ScanOptions};
 use crate::command::estimates::float_steps;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
+use crate::state::observers::events::NotifyFlags;
 
 type Outcome = Result<(), CommandError>;
 

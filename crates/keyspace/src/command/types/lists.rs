@@ -10,8 +10,8 @@ use quorate_data::types::list::{End, List, ListpackLimit};
 
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
+use crate::state::observers::events::NotifyFlags;
 
 pub(crate) use pop::{blmpop, blpop, brpop, lmpop};
 pub(crate) use positions::{lindex, linsert, lpos, lrem, lset, ltrim};

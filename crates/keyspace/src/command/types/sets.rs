@@ -15,9 +15,9 @@ use super::scan::{self, Cursor, ScanOptions};
 use crate::command::estimates::{INSERT_STEPS, intersection_work};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
-use crate::state::removal_charges::MEMBER_STEPS;
+use crate::state::observers::events::NotifyFlags;
+use crate::state::requests::removal_charges::MEMBER_STEPS;
 
 type Outcome = Result<(), CommandError>;
 

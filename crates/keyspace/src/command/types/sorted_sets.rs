@@ -14,7 +14,7 @@ use quorate_data::types::sorted_set::SortedSet;
 
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
+use crate::state::observers::events::NotifyFlags;
 
 pub(crate) use self::add::*;
 pub(crate) use self::bounds::number_as_c;

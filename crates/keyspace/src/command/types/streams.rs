@@ -28,9 +28,9 @@ use self::producers::Producer;
 use crate::command::estimates::LOOKUP_STEPS;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
-use crate::state::removal_charges::MEMBER_STEPS;
+use crate::state::observers::events::NotifyFlags;
+use crate::state::requests::removal_charges::MEMBER_STEPS;
 
 type Outcome = Result<(), CommandError>;
 

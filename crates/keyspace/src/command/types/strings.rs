@@ -16,9 +16,9 @@ use super::blocking::parse_timeout_ms;
 use crate::command::estimates::{BYTES_PER_STEP, float_steps};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::{Expiry, is_past};
-use crate::state::table::GROUP;
+use crate::state::observers::events::NotifyFlags;
+use crate::state::storage::table::GROUP;
 use condition::Condition;
 use lcs::Matches;
 

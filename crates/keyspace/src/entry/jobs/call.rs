@@ -14,9 +14,9 @@ use crate::command::invoke::meter::{CallContext, Meter};
 use crate::command::reply::Reply;
 use crate::command::routing::{resolve_any, unwrap_once};
 use crate::entry::lock_conflict::Disposition;
-use crate::state::access_set::WRITES_TOO_LARGE;
 use crate::state::keyspace::Keyspace;
-use crate::state::request_observer::{RequestFate, RequestKind};
+use crate::state::observers::request_observer::{RequestFate, RequestKind};
+use crate::state::transactions::access_set::WRITES_TOO_LARGE;
 
 /// The internal command that records the progress of a job in its shard.
 const CALLED: &[u8] = b"\0called";

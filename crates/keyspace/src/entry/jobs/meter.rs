@@ -10,9 +10,9 @@ use crate::command::invoke::meter::{CallContext, FinishedCommand, Meter};
 use crate::command::permissions::Denial;
 use crate::command::routing::resolve_any;
 use crate::command::{Command, Props};
+use crate::state::catalog::users::Name;
 use crate::state::keyspace::Keyspace;
-use crate::state::reports::{Calls, Report, Reports};
-use crate::state::users::Name;
+use crate::state::observers::reports::{Calls, Report, Reports};
 
 /// The most bytes of a command line in an audit record.
 const AUDIT_LINE_BYTES_MAX: usize = 64 << 10;

@@ -9,8 +9,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::command::routing::{resolve_any, unwrap_once};
 use crate::command::{Change, Command, Props};
+use crate::state::catalog::users::NODE_USER;
 use crate::state::keyspace::Keyspace;
-use crate::state::users::NODE_USER;
 
 /// The most jobs that are resumed or removed at a time. Later entries handle the rest.
 pub(crate) const CHANGES_MAX: usize = 10_000;

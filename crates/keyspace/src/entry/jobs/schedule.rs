@@ -12,7 +12,7 @@ use quorate_inject::{Bug, is_injected};
 
 use crate::entry::growth::Growth;
 use crate::state::keyspace::Keyspace;
-use crate::state::timers::DbKey;
+use crate::state::patterns::timers::DbKey;
 
 /// The most jobs that one entry executes.
 const CALLS_MAX: u64 = 1000;

@@ -7,9 +7,9 @@ use quorate_inject::{Bug, is_injected};
 
 use super::speculate::Speculated;
 use crate::entry::apply::{Host, Progress, chain_replies};
-use crate::state::events::Interest;
 use crate::state::keyspace::Keyspace;
-use crate::state::write_set::{Change, UsedKey, Writes};
+use crate::state::observers::events::Interest;
+use crate::state::transactions::write_set::{Change, UsedKey, Writes};
 
 impl Keyspace {
     /// Installs the result of the next element, and replies to its client.

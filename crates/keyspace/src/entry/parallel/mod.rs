@@ -27,9 +27,9 @@ use quorate_inject::{Bug, is_injected};
 
 use super::apply::{Host, Progress};
 use super::batch::BatchReader;
-use crate::state::budget::Charge;
 use crate::state::keyspace::Keyspace;
-use crate::state::write_set::RUN_BYTES_MAX;
+use crate::state::requests::budget::Charge;
+use crate::state::transactions::write_set::RUN_BYTES_MAX;
 use speculate::Speculation;
 
 pub use reads::ParallelRead;

@@ -16,13 +16,13 @@ use crate::command::reply::Reply;
 use crate::command::reply::recorded_reply::{RecordedReply, Recorder, ReplyFormat};
 use crate::entry::apply::Host;
 use crate::entry::batch::Header;
-use crate::state::budget::Charge;
-use crate::state::database::Database;
-use crate::state::events::KeyspaceEvent;
-use crate::state::hll_cache::HllCache;
 use crate::state::keyspace::Keyspace;
-use crate::state::retention::measure::is_large;
-use crate::state::write_set::{WriteSet, Writes};
+use crate::state::observers::events::KeyspaceEvent;
+use crate::state::requests::budget::Charge;
+use crate::state::storage::database::Database;
+use crate::state::storage::hll_cache::HllCache;
+use crate::state::transactions::write_set::{WriteSet, Writes};
+use crate::state::versions::retention::measure::is_large;
 
 /// A longer string is not copied, because each change of the copy would duplicate all its bytes.
 const STRING_BYTES_MAX: usize = 64 << 10;

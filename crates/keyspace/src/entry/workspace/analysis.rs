@@ -8,7 +8,7 @@ use crate::command::invoke::view_keys::has_undeclared_keys;
 use crate::command::patterns::idempotent_retries::RequestId;
 use crate::command::{self, Categories, Nested, is_once};
 use crate::entry::batch::{BatchBuilder, Element, Step};
-use crate::state::slot_map::SlotMap;
+use crate::state::sharding::slot_map::SlotMap;
 
 /// The keys and other state that the commands of a transaction need.
 #[derive(Debug, Default)]

@@ -1,14 +1,14 @@
-//! The two workspaces of a transaction with [remote keys](crate::state::remote_keys): that of the gateway node makes calls, and a temporary
+//! The two workspaces of a transaction with [remote keys](crate::state::transactions::remote_keys): that of the gateway node makes calls, and a temporary
 //! one on the leader of a shard answers them.
 
 use super::{TERM, Workspace};
 use crate::entry::apply::NoHost;
 use crate::entry::batch::Header;
 use crate::state::keyspace::Keyspace;
-use crate::state::memory_stamp::MemoryStamp;
-use crate::state::remote_keys::RemoteKeys;
-use crate::state::remote_keys::messages::{CallInputs, RemoteAnswers, RemoteCalls};
-use crate::state::slot_map::SlotMap;
+use crate::state::requests::memory_stamp::MemoryStamp;
+use crate::state::sharding::slot_map::SlotMap;
+use crate::state::transactions::remote_keys::RemoteKeys;
+use crate::state::transactions::remote_keys::messages::{CallInputs, RemoteAnswers, RemoteCalls};
 
 impl Workspace {
     /// Exchanges the remote keys of the workspace: after [`Self::begin`] to set them, and after the run to take them back.

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 use super::analysis::Needs;
 use crate::entry::batch::Element;
 use crate::state::keyspace::{Keyspace, Meta};
-use crate::state::remote_keys::messages::LargeValue;
-use crate::state::slot_map::SlotMap;
-use crate::state::table::Record;
+use crate::state::sharding::slot_map::SlotMap;
+use crate::state::storage::table::Record;
+use crate::state::transactions::remote_keys::messages::LargeValue;
 
 /// A request for keys and ONCE results. Settings and users are always included. Scripts and index definitions are not, because
 /// shard 0 has them.

@@ -12,7 +12,7 @@ use crate::command::resolve;
 use crate::entry::apply::Host;
 use crate::entry::batch::{Element, Header};
 use crate::state::keyspace::Keyspace;
-use crate::state::read_views::ReadView;
+use crate::state::versions::read_views::ReadView;
 
 impl Workspace {
     /// Executes a read-only command or transaction once, in the views of all logs from log 0 on.

@@ -12,8 +12,8 @@ use quorate_resp::Value;
 
 use super::{Connection, accepted, send_in_databases, words};
 use crate::lost_writes::contents::shortened;
-use crate::state::deferred_effects::DbKey;
-use crate::state::footprint::EndedJob;
+use crate::state::timelines::deferred_effects::DbKey;
+use crate::state::timelines::footprint::EndedJob;
 
 /// A merge is withheld once its transaction has been aborted this often.
 const ABORTS_MAX: usize = 8;

@@ -21,10 +21,10 @@ use super::{Connection, accepted, send_in_databases, words};
 use crate::lost_writes::Words;
 use crate::lost_writes::contents::{LOCK_DIGEST, MISSING, digest, preview};
 use crate::lost_writes::infer::number;
-use crate::state::deferred_effects::DbKey;
-use crate::state::footprint::{Base, Fork};
 use crate::state::keyspace::is_past;
 use crate::state::regions::changeset::to_bytes;
+use crate::state::timelines::deferred_effects::DbKey;
+use crate::state::timelines::footprint::{Base, Fork};
 
 /// The stamp of a key that stays changed, whatever value it gets.
 pub(super) const CHANGED: &[u8] = b"changed";

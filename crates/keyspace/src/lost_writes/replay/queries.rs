@@ -5,10 +5,10 @@ use quorate_data::error::CommandError;
 use crate::command::patterns::idempotent_retries::REPLY_LOST;
 use crate::command::reply::Reply;
 use crate::lost_writes::infer::number;
-use crate::state::footprint::Fork;
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::Regions;
 use crate::state::regions::changeset::from_bytes;
+use crate::state::timelines::footprint::Fork;
 
 /// How many names are tried to find a key that belongs to this log.
 const KEY_NAMES_MAX: usize = 4096;

@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use super::{Connection, words};
-use crate::state::deferred_effects::DbKey;
-use crate::state::footprint::{Footprint, Usage};
+use crate::state::timelines::deferred_effects::DbKey;
+use crate::state::timelines::footprint::{Footprint, Usage};
 
 /// The queries in one pipeline.
 const QUERIES_MAX: usize = 1024;

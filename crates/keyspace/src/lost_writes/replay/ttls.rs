@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use super::words;
 use crate::lost_writes::Words;
 use crate::lost_writes::keys::{RESUME_TTL, SUSPENDED_MS};
-use crate::state::deferred_effects::DbKey;
-use crate::state::footprint::{EarlierTtl, Footprint, Usage};
+use crate::state::timelines::deferred_effects::DbKey;
+use crate::state::timelines::footprint::{EarlierTtl, Footprint, Usage};
 
 /// Replaces the expiry time in the first argument by that in the second.
 const SHORTEN_TTL: &[u8] =

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use quorate_inject::{Bug, is_injected};
 
-use crate::state::deferred_effects::DbKey;
-use crate::state::footprint::{Footprint, Usage};
+use crate::state::timelines::deferred_effects::DbKey;
+use crate::state::timelines::footprint::{Footprint, Usage};
 
 /// Each value is the number of a withheld write.
 #[derive(Default)]

@@ -4,13 +4,13 @@
 
 use std::collections::BTreeMap;
 
-use crate::state::deferred_effects::DbKey;
-use crate::state::footprint::{Base, Footprint};
 use crate::state::keyspace::Keyspace;
 use crate::state::regions::MergeState;
 use crate::state::regions::changeset::{Header, number_in};
 use crate::state::regions::history::{KeyHistory, KeyId};
 use crate::state::regions::run::{expire, run};
+use crate::state::timelines::deferred_effects::DbKey;
+use crate::state::timelines::footprint::{Base, Footprint};
 
 /// The keys that void writes have read or written so far.
 #[derive(Default)]

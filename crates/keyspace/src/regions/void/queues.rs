@@ -7,8 +7,8 @@ use quorate_data::types::queue::{Queue, QueueUndo, State};
 use super::encoded;
 use super::writes::VoidWrite;
 use crate::lost_writes::{Commands, queues};
-use crate::state::deferred_effects::{ChangedQueue, DbKey};
 use crate::state::keyspace::Keyspace;
+use crate::state::timelines::deferred_effects::{ChangedQueue, DbKey};
 
 /// What a queue was before its first void change.
 enum Before {

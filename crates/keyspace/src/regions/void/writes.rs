@@ -11,9 +11,9 @@ use super::encoded;
 use super::scripts::{Write, as_request};
 use crate::lost_writes::Commands;
 use crate::psync::documents::slices;
-use crate::state::deferred_effects::DbKey;
-use crate::state::footprint::{EarlierTtl, Footprint, Hazard};
 use crate::state::regions::note::{Executed, NOTE_DB};
+use crate::state::timelines::deferred_effects::DbKey;
+use crate::state::timelines::footprint::{EarlierTtl, Footprint, Hazard};
 
 /// One write, while it is collected.
 #[derive(Default)]

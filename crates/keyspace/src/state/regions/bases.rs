@@ -14,9 +14,9 @@ use quorate_memory::difference;
 use super::Regions;
 use super::history::{KeyHistory, KeyId};
 use super::marks::MemberMarks;
-use crate::state::database::Database;
-use crate::state::key::Key;
-use crate::state::retention::measure::{VALUE_WORK_MAX, at_least_estimate};
+use crate::state::storage::database::Database;
+use crate::state::storage::key::Key;
+use crate::state::versions::retention::measure::{VALUE_WORK_MAX, at_least_estimate};
 
 /// The work that each change of a history and each entry allow, and the most that may be owed when a comparison starts.
 const WORK_PER_CHANGE: usize = 256;

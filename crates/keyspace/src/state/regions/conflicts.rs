@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::effect::Effect;
 use super::table::RegionId;
-use crate::state::key::Key;
+use crate::state::storage::key::Key;
 
 /// The most bytes that the list retains. The newest conflict stays in any case.
 const BYTES_MAX: usize = 64 << 20;

@@ -21,8 +21,8 @@ use super::changeset::{Vector, number_in};
 use super::documents::names_of;
 use super::filters::command_args;
 use super::table::RegionId;
-use crate::state::contents::take_whole;
-use crate::state::events::NotifyFlags;
+use crate::state::observers::events::NotifyFlags;
+use crate::state::snapshots::contents::take_whole;
 
 /// Defines [`Op`] with the command and the notification class of each operation.
 macro_rules! ops {

@@ -18,9 +18,9 @@ use super::effect::Effect;
 use super::marks::{Mark, Marks, MemberMarks};
 use super::progress::{LAG_MAX_MS, Progress};
 use super::run::{Stored, expire, run};
-use crate::state::key::Key;
 use crate::state::keyspace::is_past;
-use crate::state::retention::measure::is_large;
+use crate::state::storage::key::Key;
+use crate::state::versions::retention::measure::is_large;
 
 /// Sweeps and installs advance by ranges of hashes, of which there are this many.
 pub(crate) const RANGES: usize = 1 << 12;

@@ -14,7 +14,7 @@ use super::effect::{Effect, Op, dump, number};
 use super::history::{Fold, KeyHistory};
 use super::marks::{Mark, Marks, MemberMarks, Place, until};
 use super::run::{Stored, expire, fits, has_member, only_removes, removes_elements, run};
-use crate::state::key::Key;
+use crate::state::storage::key::Key;
 
 /// A conflict keeps an overwritten collection of up to this many fields and bytes.
 const LOST_COLLECTION_MAX: (usize, usize) = (4096, 1 << 20);

@@ -88,7 +88,7 @@ pub struct Regions {
     /// The live histories and the checkpoint at the end of the membership, for the lost-writes file; not replicated.
     pub(crate) at_removal: Option<Box<(Histories, Option<MergeState>)>>,
     /// Only for [`Bug::ReplayTearsTransaction`].
-    pub(crate) postponed: Vec<(u64, usize, super::key::Key)>,
+    pub(crate) postponed: Vec<(u64, usize, super::storage::key::Key)>,
 }
 
 /// The part of the state that does not grow with the keys.

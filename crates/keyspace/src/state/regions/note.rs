@@ -10,9 +10,9 @@ use quorate_data::varint::{put_bytes, put_varint};
 use serde::{Deserialize, Serialize};
 
 use super::changeset::{from_bytes, to_bytes};
-use crate::state::deferred_effects::DbKey;
-use crate::state::fork_retries::WINDOW;
-use crate::state::once_sessions::BYTES_MAX;
+use crate::state::patterns::once_sessions::BYTES_MAX;
+use crate::state::timelines::deferred_effects::DbKey;
+use crate::state::timelines::fork_retries::WINDOW;
 
 /// No cluster has this many databases.
 pub(crate) const NOTE_DB: usize = 1 << 16;

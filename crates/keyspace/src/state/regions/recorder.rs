@@ -12,10 +12,10 @@ use super::history::{EFFECT_BYTES, KeyId, Lag};
 use super::note::Note;
 use super::run::Stored;
 use super::{Phase, Regions, Target};
-use crate::state::deferred_effects::DbKey;
-use crate::state::key::Key;
 use crate::state::keyspace::Keyspace;
-use crate::state::table::Record;
+use crate::state::storage::key::Key;
+use crate::state::storage::table::Record;
+use crate::state::timelines::deferred_effects::DbKey;
 
 /// The bytes of an effect are in a history, in the open changeset, and in the closed one.
 pub(crate) const EFFECT_COPIES: u64 = 3;

@@ -15,9 +15,9 @@ use quorate_inject::{Bug, is_injected};
 
 use super::effect::{Effect, Op, number, stream_id};
 use super::{documents, filters, lists};
-use crate::state::contents::take_whole;
 use crate::state::keyspace::{Keyspace, is_past};
-use crate::state::table::Record;
+use crate::state::snapshots::contents::take_whole;
+use crate::state::storage::table::Record;
 
 /// A value with its expiry time, or 0.
 #[derive(Clone, Debug)]

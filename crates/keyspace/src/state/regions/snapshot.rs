@@ -27,8 +27,8 @@ use super::history::{Bucket, Histories, KeyHistory, KeyId, RANGES};
 use super::marks::{Mark, Marks};
 use super::run::Stored;
 use super::{MergeState, Regions};
-use crate::state::contents::{put_whole, take_whole};
-use crate::state::key::Key;
+use crate::state::snapshots::contents::{put_whole, take_whole};
+use crate::state::storage::key::Key;
 
 const CORE: u8 = 0;
 const STATE: u8 = 1;

@@ -20,9 +20,9 @@ use quorate_data::value::Value;
 use crate::command;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::patterns::job_queues::TOO_MANY_CALLS;
-use crate::state::events::NotifyFlags;
+use crate::state::catalog::users::Acl;
 use crate::state::keyspace::Expiry;
-use crate::state::users::Acl;
+use crate::state::observers::events::NotifyFlags;
 
 /// A user id that is never assigned.
 const DELETED_USER: u64 = u64::MAX - 1;

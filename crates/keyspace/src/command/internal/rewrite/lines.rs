@@ -6,8 +6,8 @@ use quorate_data::value::Value;
 use super::ExecutedCommand;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::{FindKeys, KeyPositions, Split};
-use crate::state::events::KeyspaceEvent;
 use crate::state::keyspace::Keyspace;
+use crate::state::observers::events::KeyspaceEvent;
 
 impl WriteCtx<'_> {
     /// Records a command line for a part that the handler has already executed.

@@ -20,12 +20,12 @@ use quorate_inject::{Bug, is_injected};
 use super::participant::put_step;
 use crate::command::patterns::idempotent_retries::put_result_step;
 use crate::command::{self, Command, Flags, Handler, Nested, Props, Split};
-use crate::state::access_set::{AllKeys, CommandMark, Place};
-use crate::state::cache_leases::DbKey;
-use crate::state::change_capture::Capture;
-use crate::state::events::{KeyspaceEvent, NotifyFlags};
 use crate::state::keyspace::Keyspace;
-use crate::state::once_sessions;
+use crate::state::observers::change_capture::Capture;
+use crate::state::observers::events::{KeyspaceEvent, NotifyFlags};
+use crate::state::patterns::cache_leases::DbKey;
+use crate::state::patterns::once_sessions;
+use crate::state::transactions::access_set::{AllKeys, CommandMark, Place};
 
 pub(crate) use values::{put, remove, script};
 

@@ -12,9 +12,9 @@ use crate::command::generic::keys::notify_replaced;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
 use crate::command::table;
-use crate::state::contents::{put_whole, take_whole};
-use crate::state::events::{KeyspaceEvent, NotifyFlags};
 use crate::state::keyspace::{Expiry, Keyspace};
+use crate::state::observers::events::{KeyspaceEvent, NotifyFlags};
+use crate::state::snapshots::contents::{put_whole, take_whole};
 
 type Outcome = Result<(), CommandError>;
 

@@ -17,10 +17,10 @@ use quorate_data::value::Value;
 use crate::command::invoke::context::ReadCtx;
 use crate::command::types::streams::read::{line_for_one_stream, stream_excerpt};
 use crate::command::{Change, Command, Ends, FindKeys, KeyFlags, KeyPositions, Split};
-use crate::state::change_capture::{CaptureTarget, VALUE_BYTES_MAX};
-use crate::state::contents::put_whole;
 use crate::state::keyspace::Keyspace;
-use crate::state::remote_keys::messages::{Answer, Part};
+use crate::state::observers::change_capture::{CaptureTarget, VALUE_BYTES_MAX};
+use crate::state::snapshots::contents::put_whole;
+use crate::state::transactions::remote_keys::messages::{Answer, Part};
 
 /// The part that a command needs of the key at a position, which it accesses with these flags. `None` means the whole value.
 fn part_at(command: &Command, args: &[&[u8]], at: usize, flags: KeyFlags) -> Option<Part> {

@@ -3,10 +3,12 @@
 use super::super::{Call, Source};
 use crate::command::reply::Reply;
 use crate::command::{named, resolve_logged};
-use crate::state::budget::Enforcement;
 use crate::state::keyspace::Keyspace;
-use crate::state::memory_stamp::MemoryStamp;
-use crate::state::remote_keys::messages::{self, Answer, BlockedCall, ExecutedCall, Invocation};
+use crate::state::requests::budget::Enforcement;
+use crate::state::requests::memory_stamp::MemoryStamp;
+use crate::state::transactions::remote_keys::messages::{
+    self, Answer, BlockedCall, ExecutedCall, Invocation,
+};
 
 /// The limit on the replies to one request.
 const REPLIES_BYTES_MAX: usize = 256 << 20;

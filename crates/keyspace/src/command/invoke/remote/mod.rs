@@ -1,4 +1,4 @@
-//! Commands on [remote keys](crate::state::remote_keys), in the workspace of the gateway node.
+//! Commands on [remote keys](crate::state::transactions::remote_keys), in the workspace of the gateway node.
 //!
 //! | the keys of the command | how it runs |
 //! |---|---|
@@ -18,12 +18,14 @@ use super::context::{LookupStats, WriteCtx};
 use super::{Call, Executed, Source};
 use crate::command::reply::Reply;
 use crate::command::{Command, Flags, Handler, Nested, Split};
-use crate::state::access_set::{AccessSet, Place};
-use crate::state::blocked_clients::BlockRequest;
-use crate::state::budget::{Charge, Exceeded};
-use crate::state::contents::take_whole;
 use crate::state::keyspace::Keyspace;
-use crate::state::remote_keys::messages::{self, Answer, BlockedCall, ExecutedCall, Invocation};
+use crate::state::patterns::blocked_clients::BlockRequest;
+use crate::state::requests::budget::{Charge, Exceeded};
+use crate::state::snapshots::contents::take_whole;
+use crate::state::transactions::access_set::{AccessSet, Place};
+use crate::state::transactions::remote_keys::messages::{
+    self, Answer, BlockedCall, ExecutedCall, Invocation,
+};
 
 fn owned(args: &[&[u8]]) -> Vec<Vec<u8>> {
     args.iter().map(|arg| arg.to_vec()).collect()

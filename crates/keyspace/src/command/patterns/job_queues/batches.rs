@@ -9,7 +9,7 @@ use super::results::check_length;
 use super::{COUNT_MAX, Outcome};
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
+use crate::state::observers::events::NotifyFlags;
 
 const TOO_MANY: CommandError = CommandError::fixed("ERR one command completes at most 1000 jobs");
 

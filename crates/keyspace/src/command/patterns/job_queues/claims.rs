@@ -10,8 +10,8 @@ use crate::command::is_once;
 use crate::command::patterns::locks::parse_duration;
 use crate::command::reply::Reply;
 use crate::command::types::blocking::parse_timeout_ms;
-use crate::state::blocked_clients::{BlockRequest, BlockedOn};
-use crate::state::events::NotifyFlags;
+use crate::state::observers::events::NotifyFlags;
+use crate::state::patterns::blocked_clients::{BlockRequest, BlockedOn};
 
 const TOO_MANY: CommandError = CommandError::fixed("ERR one command starts at most 1000 jobs");
 

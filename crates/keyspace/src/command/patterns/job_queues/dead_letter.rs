@@ -10,7 +10,7 @@ use super::{ALL_MAX, NOT_RETRIED, ONLY_ALL, Outcome, is, queue_of};
 use crate::command::estimates::LOOKUP_STEPS;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
-use crate::state::removal_charges::MEMBER_STEPS;
+use crate::state::requests::removal_charges::MEMBER_STEPS;
 
 /// `QJOB PAUSE|RESUME|RETRY|CANCEL|ABORT key id|* [id …]`: replies with the number of changes. RETRY requeues dead-letter jobs.
 pub(crate) fn qjob(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {

@@ -34,8 +34,8 @@ use super::locks::NO_CLAIM;
 use crate::command::estimates::SORT_STEPS;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::{Expiry, Keyspace};
+use crate::state::observers::events::NotifyFlags;
 
 type Outcome = Result<(), CommandError>;
 

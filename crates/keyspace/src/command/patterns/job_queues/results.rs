@@ -7,7 +7,7 @@ use super::{Outcome, TEXT_BYTES_MAX, end_reservation, valid_token};
 use crate::command::invoke::context::WriteCtx;
 use crate::command::patterns::locks::NO_CLAIM;
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
+use crate::state::observers::events::NotifyFlags;
 
 const RESULT_TOO_LONG: CommandError = CommandError::fixed("ERR the result of a job has at most 1 MiB");
 const PROGRESS_TOO_LONG: CommandError = CommandError::fixed("ERR the progress of a job has at most 4 KiB");

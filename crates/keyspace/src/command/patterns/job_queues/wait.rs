@@ -8,7 +8,7 @@ use super::{COUNT_MAX, Outcome};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::command::types::blocking::parse_timeout_ms;
-use crate::state::blocked_clients::{BlockRequest, BlockedOn};
+use crate::state::patterns::blocked_clients::{BlockRequest, BlockedOn};
 
 const TOO_MANY: CommandError = CommandError::fixed("ERR one command waits for at most 1000 jobs");
 

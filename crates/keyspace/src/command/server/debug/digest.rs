@@ -8,7 +8,7 @@ use quorate_data::{
 };
 use sha1::{Digest as _, Sha1};
 
-use crate::state::table::Record;
+use crate::state::storage::table::Record;
 
 const BYTES: usize = 20;
 

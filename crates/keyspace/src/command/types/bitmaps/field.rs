@@ -6,7 +6,7 @@ use quorate_data::number::parse_i64;
 use super::{BIT_OFFSET, Outcome, STRING_BYTES_MAX, bytes_of, change};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
+use crate::state::observers::events::NotifyFlags;
 
 /// The type and position of an integer.
 #[derive(Clone, Copy, Debug)]

@@ -7,8 +7,8 @@ use quorate_data::types::string::Str;
 use super::{Outcome, bytes_of};
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
+use crate::state::observers::events::NotifyFlags;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Operation {

@@ -8,7 +8,7 @@ use super::{Outcome, parse_timeout_seconds};
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
 use crate::command::types::sorted_sets::{End, MultiPop, pop, reply_popped};
-use crate::state::blocked_clients::{BlockRequest, BlockedOn};
+use crate::state::patterns::blocked_clients::{BlockRequest, BlockedOn};
 
 /// `BZPOPMIN key [key ...] timeout`
 pub(crate) fn bzpopmin(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {

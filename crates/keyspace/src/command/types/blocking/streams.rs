@@ -6,7 +6,7 @@ use super::Outcome;
 use crate::command::invoke::context::{WriteCtx, check_blocking_size};
 use crate::command::reply::Reply;
 use crate::command::types::streams::read::{From, ReadArgs, read, read_in_group};
-use crate::state::blocked_clients::{BlockRequest, BlockedOn, Claim};
+use crate::state::patterns::blocked_clients::{BlockRequest, BlockedOn, Claim};
 
 /// Whether an XREAD or XREADGROUP has the BLOCK option. A group or consumer may be named like an option.
 pub(crate) fn has_block_option(args: &[&[u8]]) -> bool {

@@ -17,7 +17,7 @@ use crate::command::estimates::{SORT_STEPS, new_sorted_set};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::command::types::sorted_sets;
-use crate::state::budget::Charge;
+use crate::state::requests::budget::Charge;
 
 /// Which search command was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

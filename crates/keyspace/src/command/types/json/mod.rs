@@ -10,7 +10,7 @@ use quorate_data::types::json::{Number, Steps};
 pub(crate) use self::writes::repeat;
 use crate::command::estimates::PATH_STEP_BYTES;
 use crate::command::reply::Reply;
-use crate::state::request_limits::Limits;
+use crate::state::requests::request_limits::Limits;
 
 type Outcome<T = ()> = Result<T, CommandError>;
 

@@ -9,8 +9,8 @@ use super::{LEGACY_ROOT, NO_SUCH_PATH, Outcome, integer, put_number, refuse_unsu
 use crate::command::JsonWrite;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
+use crate::state::observers::events::NotifyFlags;
 
 /// Defines the handlers of the writes of one key, each with its notification.
 macro_rules! handlers {

@@ -11,7 +11,7 @@ use super::{Outcome, drop_elements};
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
 use crate::command::types::blocking::parse_timeout_seconds;
-use crate::state::blocked_clients::{BlockRequest, BlockedOn};
+use crate::state::patterns::blocked_clients::{BlockRequest, BlockedOn};
 
 /// `BLPOP key [key ...] timeout`
 pub(crate) fn blpop(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {

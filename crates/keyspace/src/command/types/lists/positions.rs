@@ -8,7 +8,7 @@ use super::{Outcome, index_range};
 use crate::command::estimates::BYTES_PER_STEP;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
+use crate::state::observers::events::NotifyFlags;
 
 /// `LINDEX key index`
 pub(crate) fn lindex(ctx: &ReadCtx<'_>, reply: &mut Reply<'_>) -> Outcome {

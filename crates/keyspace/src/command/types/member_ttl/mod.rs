@@ -10,13 +10,13 @@ use quorate_data::types::set::Set;
 use quorate_data::value::Value;
 
 use crate::command::cost::total_len;
-use crate::state::removal_charges::MEMBER_STEPS;
+use crate::state::requests::removal_charges::MEMBER_STEPS;
 
 use super::hashes::reply_value;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
+use crate::state::observers::events::NotifyFlags;
 use args::{Condition, Grammar, Request, TimeFormat, only_members};
 
 pub(crate) use args::{AT_MILLISECONDS, AT_SECONDS, MILLISECONDS, SECONDS};

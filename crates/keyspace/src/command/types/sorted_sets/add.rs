@@ -9,8 +9,8 @@ use smallvec::SmallVec;
 use super::Outcome;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
+use crate::state::observers::events::NotifyFlags;
 
 /// `ZADD key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]`
 pub(crate) fn zadd(ctx: &mut WriteCtx<'_>, reply: &mut Reply<'_>) -> Outcome {

@@ -13,10 +13,10 @@ use crate::command::cost::Inputs;
 use crate::command::estimates::new_sorted_set;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
-use crate::state::budget::Charge;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
-use crate::state::removal_charges::MEMBER_STEPS;
+use crate::state::observers::events::NotifyFlags;
+use crate::state::requests::budget::Charge;
+use crate::state::requests::removal_charges::MEMBER_STEPS;
 
 /// A range of a sorted set, with its direction and output options.
 struct Selection<'a> {

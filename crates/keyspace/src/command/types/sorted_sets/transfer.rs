@@ -13,8 +13,8 @@ use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
 use crate::command::types::blocking::parse_timeout_seconds;
 use crate::command::types::member_ttl::expiry_after_move;
-use crate::state::blocked_clients::{BlockRequest, BlockedOn};
-use crate::state::removal_charges::MEMBER_STEPS;
+use crate::state::patterns::blocked_clients::{BlockRequest, BlockedOn};
+use crate::state::requests::removal_charges::MEMBER_STEPS;
 
 /// The members to move.
 struct Choice<'a> {

@@ -8,9 +8,9 @@ use quorate_data::types::stream::{IdempotencyIndex, Stream};
 use super::Outcome;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
-use crate::state::change_capture::{Capture, CaptureTarget, DEFAULT_STREAM_LEN};
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
+use crate::state::observers::change_capture::{Capture, CaptureTarget, DEFAULT_STREAM_LEN};
+use crate::state::observers::events::NotifyFlags;
 
 /// The maximum number of captures per user. Below cluster version 7 it limits those of all users together.
 const CAPTURES_PER_USER_MAX: usize = 64;

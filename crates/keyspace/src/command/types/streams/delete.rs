@@ -7,7 +7,7 @@ use super::{Outcome, exact_ids, integer};
 use crate::command::estimates::LOOKUP_STEPS;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
+use crate::state::observers::events::NotifyFlags;
 
 const NOT_POSITIVE: CommandError = CommandError::fixed("ERR Number of IDs must be a positive integer");
 const OTHER_NUMBER: CommandError =

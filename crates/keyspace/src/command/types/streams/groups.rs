@@ -10,8 +10,8 @@ use crate::command::estimates::LOOKUP_STEPS;
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::command::server::introspect;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
+use crate::state::observers::events::NotifyFlags;
 
 /// The options of `XGROUP CREATE` and `XGROUP SETID`.
 #[derive(Default)]

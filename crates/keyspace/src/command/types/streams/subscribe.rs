@@ -15,8 +15,8 @@ use crate::command::estimates::{LOOKUP_STEPS, glob_steps};
 use crate::command::invoke::context::{ReadCtx, WriteCtx};
 use crate::command::reply::Reply;
 use crate::command::types::blocking::parse_timeout_ms;
-use crate::state::blocked_clients::{BlockRequest, BlockedOn};
 use crate::state::keyspace::Keyspace;
+use crate::state::patterns::blocked_clients::{BlockRequest, BlockedOn};
 
 const WRONG_POSITION: CommandError =
     CommandError::fixed("NOCLAIM the subscriber is not where this was read from: XSUB says where it is");

@@ -10,8 +10,8 @@ use super::{Outcome, TtlOption, is_expired};
 use crate::command::estimates::float_steps;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
+use crate::state::observers::events::NotifyFlags;
 
 const ENX_ALONE: CommandError = CommandError::fixed("ERR ENX flag requires an expiration");
 

@@ -7,8 +7,8 @@ use quorate_data::types::string::Str;
 use super::Outcome;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::reply::Reply;
-use crate::state::events::NotifyFlags;
 use crate::state::keyspace::Expiry;
+use crate::state::observers::events::NotifyFlags;
 
 const NO_LIMIT: CommandError =
     CommandError::fixed("ERR max_burst and quantity must not be negative; count and period must be positive");

@@ -16,8 +16,8 @@ use crate::batch::{Args, BatchBuilder, Element, Header, SEMANTICS, Step};
 use crate::command::internal::participant::take_step;
 use crate::command::invoke::context::WriteCtx;
 use crate::command::{Handler, resolve_logged};
-use crate::state::contents::put_whole;
-use crate::state::users::NODE_USER;
+use crate::state::catalog::users::NODE_USER;
+use crate::state::snapshots::contents::put_whole;
 use crate::{
     AllKeys, BlockedId, Host, Interest, Keyspace, KeyspaceEvent, NoHost, Outcome, Reply, Value, shard,
 };

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use super::{Both, Client, SHARDS, args, command, describe, run_on, seeds};
 use crate::batch::{Element, Header, Step};
 use crate::state::keyspace::is_past;
-use crate::state::remote_keys::listings::Listings;
+use crate::state::transactions::remote_keys::listings::Listings;
 use crate::{AllKeys, Keyspace, MemoryStamp, RemoteKeys, RemoteRead, RunResult, SlotMap, shard};
 
 /// The size of a [large value](with_large_values).
